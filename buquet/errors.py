@@ -157,7 +157,7 @@ class CannotArchive(InvalidTransition):
 
 
 class CannotResubmit(InvalidTransition):
-    """Raised by `resubmit` on a task that has not ended."""
+    """Raised by `resubmit` on a task that has not ended, or whose input is forgotten."""
 
     verb = "resubmitted"
 

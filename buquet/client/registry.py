@@ -278,7 +278,7 @@ class Registry(HookDecorators):
             task, handler, call_of = self._as_schedulable_task(function)
             parameters = cast(Parameters, handler.parameters)
             parameters.require_dict_input(arguments or {})
-            _require_schedulable_options(handler)
+            _require_schedulable_options(handler, has_arguments=bool(arguments))
             if name is None and handler.aliases:
                 raise ConfigurationError(
                     f"Task {handler.task_type!r} has aliases, so its schedule needs a name. Pass "
@@ -445,7 +445,10 @@ class TaskFunction(Generic[P, R]):
             raise InvalidOptions(
                 f"Task {task.id!r} is of type {task.declared_type!r}, not {self.task_type!r}."
             )
-        return cast(R, self._parameters.types.result(task.result(), task.output_defaults))
+        output = task.result()
+        if output is None and handler.forgets_output:
+            return cast(R, None)
+        return cast(R, self._parameters.types.result(output, task.output_defaults))
 
 
 def missing_attribute_error(function: object, name: str, verb: str) -> AttributeError:
@@ -471,10 +474,13 @@ def _reachable(
     return found
 
 
-def _require_schedulable_options(handler: Handler) -> None:
+def _require_schedulable_options(handler: Handler, *, has_arguments: bool) -> None:
     """Refuse options that runs of a schedule would ignore."""
+    allowed = [*INHERITED_OPTIONS, "ttl", "ttl_seconds"]
+    if not has_arguments:  # there is nothing to forget
+        allowed.append("forget_input")
     for name, value in handler.defaults.items():
-        if value and name not in (*INHERITED_OPTIONS, "ttl", "ttl_seconds"):
+        if value and name not in allowed:
             raise ConfigurationError(
                 f"Runs of a schedule can't have {name!r}, which task {handler.task_type!r} "
                 "declares. Let the schedule run a task of another type, which submits this one."

@@ -96,7 +96,9 @@ def _labelled_fields(view: View, found: Task, now: datetime) -> dict[str, object
 
 def _payload_section(view: View, found: Task, name: str) -> Markup:
     value = getattr(found, name)
-    if value is None and name in found.apart:
+    if name == "input" and found.is_input_forgotten:
+        body = tag.p("The input is forgotten, so this task can't be replayed or resubmitted.")
+    elif value is None and name in found.apart:
         body = tag.p(
             "This value is large. ", tag.a("Show it", href=view.request.again(whole="yes"))
         )
@@ -115,6 +117,8 @@ def _action_form(view: View, found: Task, now: datetime, *, has_dependents: bool
     possible = {name: each for name, each in ACTIONS.items() if found.status in each.statuses}
     if found.available_at <= now:
         possible.pop("run_now", None)
+    if found.is_input_forgotten:
+        possible = {name: action for name, action in possible.items() if not action.reruns_tasks}
     return view.form(
         hidden_field("id", found.id),
         map(widgets.action_button, possible),

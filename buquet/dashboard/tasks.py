@@ -259,6 +259,7 @@ def _details_cell(task: Task, now: datetime) -> Markup:
     error = task.last_error
     return markup(
         None if given is None else tag.code(texts.payload(given)[:MAX_INPUT_CHARACTERS]),
+        tag.div("forgotten", class_="note") if task.is_input_forgotten else None,
         tag.div(f"queue {task.queue_name}", class_="note") if task.queue_name else None,
         tag.div("due ", ago(task.available_at, now), class_="note") if is_early else None,
         tag.div(f"expired: {task.expiry_reason}", class_="note") if task.expiry_reason else None,

@@ -54,6 +54,8 @@ class HandlerOptions(SubmitOptions, total=False):
     """A limit that all workers share."""
     isolate: bool
     """Whether attempts run in a child process, which can be killed."""
+    forget_output: bool
+    """Whether to store None, whatever the function returns."""
     retry_on: ExceptionClasses | None
     """Retry an attempt only if it raised one of these. Other exceptions fail the task at once."""
     give_up_on: ExceptionClasses | None
@@ -141,6 +143,7 @@ class Handler:
             schemas.require_schema(self.options.get(name), name)
         # Reading validates them.
         _ = self.concurrency, self.rate, self.aliases, self.queue_name, self.other_queues
+        _ = self.forgets_output
         check_limit(self.limit, self.function if self.takes_arguments else None)
         if self.options.get("depends_on") is not None:
             raise InvalidOptions(
@@ -214,6 +217,14 @@ class Handler:
         return without_queue(stored_type) if self.original else stored_type
 
     @cached_property
+    def forgets_output(self) -> bool:
+        """Whether None is stored in the place of the function's result."""
+        given = self._option("forget_output", usual=False)
+        if not isinstance(given, bool):
+            raise InvalidOptions(f"forget_output must be True or False, not {given!r}.")
+        return given
+
+    @cached_property
     def timeout_seconds(self) -> float:
         """How long an attempt may run, unless its task says otherwise."""
         return cast(float, in_seconds(self._option("timeout_seconds", DEFAULT_TIMEOUT_SECONDS)))
@@ -279,6 +290,8 @@ class Handler:
         Raises:
             InvalidPayload: if it can't be stored, or violates its schema.
         """
+        if self.forgets_output:
+            return Output(None)
         losses: list[str] = []
         note = ""
         if payload.has_only_json_types(value):

@@ -50,6 +50,8 @@ class CommonOptions(Deadline, total=False):
     """How often a handler may reschedule it; None for no limit."""
     headers: Mapping[str, str] | None
     """Strings that travel with the task, for middleware; up to 16,384 characters in all."""
+    forget_input: Literal["completed", "ended"] | None
+    """When the input leaves the store: once the task has completed, or has ended in any way."""
 
     depends_on: HasId | UUID | str | Iterable[HasId | UUID | str] | None
     """The tasks that must complete before it starts: a task, an id, or a list of either."""

@@ -28,6 +28,8 @@ OPTION_HINTS = {
     "autoretry_for": "Write retry_on in the function's decorator.",
     "queue": "Did you mean 'queue_name'?",
     "other_queues": "It belongs to a function: write @tasks.task(other_queues=…).",
+    "ignore_result": "Write forget_output in the function's decorator.",
+    "forget_output": "It belongs to a function: write @tasks.task(forget_output=True).",
     "countdown": "Write delay.",
     "eta": "Write schedule_at.",
     "timeout": "Did you mean 'timeout_seconds'?",
@@ -51,6 +53,7 @@ class Terms:
     priority: int = 0
     max_reschedules: int | None = None
     headers: Mapping[str, str] = field(factory=dict)
+    forget_input: str | None = None
 
 
 UNIQUE_KEY_OPTIONS = frozenset({"unique", "idempotency_key"})
@@ -212,6 +215,8 @@ def inherited_options(task: Task | Schedule, options: SubmitOptions) -> SubmitOp
     if isinstance(task, Task) and task.needs:
         own["depends_on"] = PackedDependencies(task.needs)
         own["on_dependency_failure"] = task.on_dependency_failure
+    if isinstance(task, Task) and task.forget_input:
+        own["forget_input"] = task.forget_input
     if isinstance(task, Task) and task.queue_name:
         own["queue_name"] = StoredQueueName(task.queue_name)
     return merged(cast(SubmitOptions, own), options)
@@ -295,6 +300,12 @@ def _int_in_range(value: Any, name: str, low: int, high: int) -> int:
     return value
 
 
+def _check_forget_input(value: Any) -> str | None:
+    if value not in ("completed", "ended", None):
+        raise InvalidOptions(f"forget_input must be 'completed', 'ended' or None, not {value!r}.")
+    return "".join(value) if value else None  # plain text, also for a member of an enum
+
+
 _OPTION_CHECKS: Mapping[str, Callable[[Any], Any]] = {
     "retry_policy": _check_retry_policy,
     "timeout_seconds": _check_timeout,
@@ -302,5 +313,6 @@ _OPTION_CHECKS: Mapping[str, Callable[[Any], Any]] = {
     "priority": lambda value: _int_in_range(value, "priority", -100, 100),
     "max_reschedules": _check_max_reschedules,
     "headers": headers,
+    "forget_input": _check_forget_input,
 }
 """For each option that a task keeps, the function that checks and converts its value."""

@@ -77,3 +77,10 @@ def test_a_worker_with_many_types_counts_them_in_its_log(command, tmp_path, capl
     command("worker", "jobs:worker", "--burst")
 
     assert "Serving 50 task types from" in caplog.text
+
+
+def test_a_forgotten_input_is_not_shown_as_null(cli, queue):
+    task = queue.cancel(queue.submit("mail", "secret", forget_input="ended").id)
+
+    assert "forgotten" in cli("status", task.id).stdout
+    assert cli("list", "--fields", "input").stdout == "forgotten\n"

@@ -209,6 +209,7 @@ def test_every_option_of_a_submit_works_on_commit(app):
     step, later = app.queue.submit("step"), datetime.now() + 2 * HOUR  # noqa: DTZ005 -- local time
     cases = [
         {"delay": HOUR, "ttl": 60, "timeout_seconds": HOUR, "max_reschedules": 2},
+        {"forget_input": "ended"},
         {"delay": 0, "ttl_seconds": Decimal(60), "unique": True, "unique_for": timedelta(0)},
         {"schedule_at": later, "expires_at": later + HOUR, "priority": -3, "max_retries": 0},
         {"idempotency_key": "key", "idempotency_ttl": 90, "idempotency_scope": "shop"},

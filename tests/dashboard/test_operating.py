@@ -204,3 +204,13 @@ def test_pages_show_the_declared_type_and_the_queue_that_a_call_chose(browser, q
         text = browser.open(f"/queue/{page}").text
         assert ("send" in text, "bulk" in text, ":::" in text) == (True, True, False)
     assert "nobody" in text
+
+
+def test_a_task_whose_input_is_forgotten_says_so_and_offers_no_rerun(browser, queue):
+    task = queue.cancel(queue.submit("mail", "secret", forget_input="ended").id)
+
+    page = browser.open(f"/queue/tasks/{task.id}").text
+
+    assert [word in page for word in ("forgotten", "Archive")] == [True, True]
+    assert [word in page for word in ("Replay", "Resubmit", "secret")] == [False] * 3
+    assert "forgotten" in browser.open("/queue/tasks").text

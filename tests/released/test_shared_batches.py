@@ -99,7 +99,11 @@ def test_0_5_waits_a_day_for_a_policy_of_this_code(queue, old):
 def test_0_5_keeps_a_call_in_another_queue_whole(queue, old, tmp_path):
     tasks = Registry(other_queues=["bulk"])
     tasks.bind(queue)
-    task = tasks.task("size")(lambda text: text.count("x")).using(queue_name="bulk").submit("x" * 70_000)
+    task = (
+        tasks.task("size")(lambda text: text.count("x"))
+        .using(queue_name="bulk")
+        .submit("x" * 70_000)
+    )
     steps = [
         "(worker := buquet.Worker(queue)).task('size')(len)",
         "worker.run(burst=True)",
@@ -115,3 +119,27 @@ def test_0_5_keeps_a_call_in_another_queue_whole(queue, old, tmp_path):
         assert copy.stats().unfinished.keys() == {"size"}
         Worker(copy, tasks, queue_names=["bulk"]).drain()
         assert (copy.get(task.id).output, copy.get(task.id).queue_name) == (70_000, "bulk")
+
+
+def test_0_5_neither_ends_nor_damages_a_task_that_forgets(queue, old):
+    secret = "x" * 70_000
+    first = queue.submit("size", "")
+    waits = queue.submit("size", secret, forget_input="ended", depends_on=first)
+    last = queue.submit("size", "", depends_on=waits)
+    late = queue.submit("size", secret, forget_input="ended", unique="key", expires_at=queue.now())
+    gone = queue.cancel(queue.submit("size", secret, forget_input="ended").id)
+    steps = [
+        "(worker := buquet.Worker(queue)).task('size')(len)",
+        "worker.run(burst=True)",
+        f"queue.replay_many([{gone.id!r}]), queue.cancel_many([{waits.id!r}])",
+        "setattr(queue.store, 'now', lambda now=queue.now(): now.replace(year=now.year + 4))",
+        "buquet.Sweeper(queue).sweep_once(full=True)",
+        "queue.prune(older_than=86400)",
+        "len(set(queue.copy_to(buquet.connect(path='copy.db')).errors))",
+    ]
+
+    assert old("85f78b7e", f"[{', '.join(steps)}][-1]").endswith("\n3")
+
+    assert [queue.get(task.id) for task in (waits, last, late)] == [waits, last, late]
+    assert queue.get(gone.id).status == "cancelled"
+    assert queue.get(first.id).status == "completed"

@@ -86,6 +86,7 @@ def _parser() -> argparse.ArgumentParser:
         ("progress", "short plans that check progress and order"),
         ("prompt", "quiet plans that check when tasks start and expire"),
         ("resume", "plans whose handlers report progress, and resume"),
+        ("forget", "plans in which most tasks have forget_input"),
     ):
         parser.add_argument(
             f"--{family}", action="store_const", dest="family", const=family, help=text

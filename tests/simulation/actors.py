@@ -34,7 +34,7 @@ from buquet.core.index import INDEXED_STATUSES
 from buquet.errors import HandlerOutdated, InvalidOptions, InvalidTransition, StoreError
 from buquet.store import Stored
 from buquet.testing import Crash
-from tests.simulation import resuming
+from tests.simulation import forgetting, resuming
 from tests.simulation.dependency_rules import DependencyRules
 from tests.simulation.engine import START, Process, sleep_until
 from tests.simulation.limit_rules import LimitRules
@@ -74,8 +74,15 @@ class Part:
             self.store, chance=chance, by=self.plan.name, doorbell=self.plan.doorbell
         )
         self.queue.on_expired(self.progress.see_hook)
+        self.queue.ledger.observers.append(self._check_inputs_for_hooks)
         doorbell = self.queue.ledger.doorbell
         doorbell.ring = partial(self._ring, doorbell.ring)
+
+    def _check_inputs_for_hooks(self, commit) -> None:
+        for task, revision in commit.revisions:
+            has_ended = forgetting.is_forgotten(task) and revision.event != "archived"
+            if has_ended and not vars(task).get("input") and not self.store.has_had_trouble:
+                report(f"forget: the hooks for the end of {task.id} get no input")
 
     def _ring(self, ring: Callable[[], None]) -> None:
         """See that a ring neither fails a write that is stored, nor holds it up for long."""
@@ -183,7 +190,7 @@ class Part:
             self._note_refusal({each["token"] for each in inputs})
         except SubmitManyError as error:
             self._note_tasks(error.stored)
-            stored = {task.input["token"] for task in error.stored}
+            stored = {task.input["token"] for task in error.stored if task.input}
             if not error.unclear:
                 self._note_refusal({each["token"] for each in inputs} - stored)
         else:
@@ -218,9 +225,10 @@ class Part:
     def _note_tasks(self, tasks: Iterable[Task]) -> None:
         for task in tasks:
             stored = self.server.task(task.id)
-            if stored.version == task.version and stored.input != task.input:
+            input = stored.input if forgetting.is_forgotten(task) else task.input
+            if stored.version == task.version and stored.input != input:
                 report(f"G8: the input of {task.id} is not as it was given")
-            self.server.acknowledged[task.id] = task.input["token"]
+            self.server.acknowledged[task.id] = input["token"]
 
     def _note_refusal(self, tokens: set[str]) -> None:
         self.server.refused |= tokens
@@ -432,6 +440,8 @@ def _own_ttl(act: Act, number: int) -> dict[str, float]:
 
 def _options(act: Act) -> Any:
     options: dict[str, Any] = {"max_retries": act.retries, "retry_policy": QUICK}
+    if act.forget:
+        options["forget_input"] = act.forget
     if act.priority:
         options["priority"] = act.priority
     if act.ttl is not None:

@@ -99,6 +99,8 @@ class Act:
     priority: int = 0
     ttl_step: float = 0.0
     """By how many seconds each task of a `submit` outlives the one before it."""
+    forget: str | None = None
+    """Their `forget_input`."""
 
 
 @frozen

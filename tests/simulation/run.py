@@ -24,6 +24,7 @@ from buquet.worker.scheduler import table
 from tests.simulation import (
     doorbell_plans,
     feature_plans,
+    forgetting,
     progress_plans,
     prompt_plans,
     resuming,
@@ -59,6 +60,7 @@ FAMILIES = {
     "progress": progress_plans.make,
     "prompt": prompt_plans.make,
     "resume": resuming.make,
+    "forget": forgetting.make,
 }
 
 THREADED = (

@@ -21,7 +21,14 @@ from tests.simulation.run import Outcome, run_seed
 PATH = Path(__file__).with_name("seeds.json")
 RENEW = "Run `python -m tests.simulation --renew` (`make seeds`), and commit seeds.json."
 
-SEARCHED = {"seed": 2000, "features": 10_000, "progress": 10_000, "prompt": 2000, "resume": 2000}
+SEARCHED = {
+    "seed": 2000,
+    "features": 10_000,
+    "progress": 10_000,
+    "prompt": 2000,
+    "resume": 2000,
+    "forget": 2000,
+}
 """How many seeds of each family are tried before a fault counts as not found. Any change to the
 engine may repeat the search, so a rarer fault needs a plan aimed at it, or a direct test."""
 

@@ -52,6 +52,18 @@ def test_limits_and_dependencies_are_exercised_and_hold(seeds: range) -> None:
     assert seen.keys() >= {"limited starts", "evictions", "unblocks", "cascades", "replayed"}
 
 
+@pytest.mark.long
+def test_inputs_are_forgotten_however_their_tasks_end() -> None:
+    seen: Counter[str] = Counter()
+    for seed in range(80):
+        outcome = run_seed(seed, "forget")
+        assert outcome.violation is None, f"python -m tests.simulation --forget --first {seed}"
+        seen += outcome.counts
+
+    ends = ("completed", "failed", "expired", "cancelled")
+    assert seen.keys() >= {f"forgotten as {end}" for end in ends}
+
+
 @pytest.mark.parametrize("seeds", [range(6), *long_chunks(6, 120, 64)], ids=str)
 def test_tasks_start_when_they_can_and_by_priority(seeds: range) -> None:
     seen: Counter[str] = Counter()

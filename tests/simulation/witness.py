@@ -24,6 +24,7 @@ from buquet.core.transitions import ALLOWED
 from buquet.ledger import control
 from buquet.store import Conflict, MemoryStore
 from buquet.testing import Crash
+from tests.simulation import forgetting
 from tests.simulation.engine import START, Process, current
 from tests.simulation.plan import Fate
 
@@ -315,6 +316,7 @@ class Witness(MemoryStore):
         self._check_whether_back(written)
         new = evolve(written, tasks=tuple(map(self._whole, written.tasks)))
         old = self.batches.get(new.id)
+        new = self._with_forgotten_inputs(old, new)
         self.batches[new.id] = new
         if old is None or old.marks == new.marks or old.tasks != new.tasks:
             self._written_at[new.id] = self.now()
@@ -338,6 +340,18 @@ class Witness(MemoryStore):
             self._check_task(before.get(task.id), task)
             for rules in self.rules if revisions(before.get(task.id), task) else ():
                 rules.see_task(before.get(task.id), task)
+
+    def _with_forgotten_inputs(self, old: Batch | None, new: Batch) -> Batch:
+        """Check what a batch forgets, and remember it: the other rules know a task by its input."""
+        tasks = []
+        for task in new.tasks:
+            before = old.task(task.id) if old else None
+            if problem := forgetting.problem_with(before, task, new, self.droppers):
+                raise Violation(f"forget: {task.id} {problem}")
+            if task.input is None and before.version != task.version:
+                self.counts[f"forgotten as {task.status}"] += 1
+            tasks.append(task if task.input else evolve(task, input=before.input))
+        return evolve(new, tasks=tuple(tasks))
 
     def _whole(self, task: Task) -> Task:
         """Return a task with what is stored apart from it."""

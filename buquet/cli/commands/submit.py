@@ -29,7 +29,7 @@ LINES_PER_CHUNK = 1000
 """How many lines one call of `Queue.submit_many` submits. Ctrl-C acts between these calls."""
 
 
-def submit(
+def submit(  # noqa: PLR0913 -- a parameter for each flag
     session: Session,
     *,
     task_type: options.TaskTypeOption,
@@ -44,6 +44,9 @@ def submit(
     on_dependency_failure: Annotated[
         str, options.option("cancel|run", "What to do if a dependency does not complete.")
     ] = "cancel",
+    forget_input: Annotated[
+        str | None, options.option("completed|ended", "When to delete the input from the store.")
+    ] = None,
 ) -> None:
     """Submit a task and print its id.
 
@@ -56,6 +59,7 @@ def submit(
         **asdict(execution),
         unique=unique,
         on_dependency_failure=on_dependency_failure,
+        forget_input=forget_input,
     )
     if given_input == "-" and "-" in (depends_on or ()):
         raise InvalidOptions("Only one of --input and --depends-on can read stdin.")
@@ -124,6 +128,7 @@ _KEYWORD_AND_PARSER_BY_FIELD: dict[str, tuple[str, Callable[[str], Any]]] = {
     "max_retries": ("max_retries", options.integer_parser(0, 1_000_000)),
     "timeout": ("timeout_seconds", options.parse_seconds),
     "on_dependency_failure": ("on_dependency_failure", str),
+    "forget_input": ("forget_input", str),
 }
 """The optional fields of a line, each with its keyword for `Queue.submit` and its parser."""
 

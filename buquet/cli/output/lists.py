@@ -45,6 +45,7 @@ SELECTABLE_FIELDS = (
     "expiry_reason",
     "depends_on",
     "is_waiting",
+    "is_input_forgotten",
 )
 """The valid names for `--fields`."""
 
@@ -184,6 +185,8 @@ def as_json(task: Task, names: Sequence[str] = ()) -> dict[str, Any]:
 
 
 def _field_text(task: Task, name: str) -> str:
+    if name == "input" and task.is_input_forgotten:
+        return "forgotten"
     match getattr(task, name):
         case None:
             return "-"

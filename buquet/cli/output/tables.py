@@ -54,7 +54,7 @@ def show_task(task: Task, now: datetime, progress: Progress | None = None, limit
         if len(lines) > 1:  # a single line only repeats the error
             for line in lines:
                 show.say(f"  {clean(line)}")
-    _show_field("input", _payload_text(task.input))
+    _show_field("input", "forgotten" if task.is_input_forgotten else _payload_text(task.input))
     if task.status is TaskStatus.COMPLETED or task.output is not None:
         _show_field("output", _payload_text(task.output))
 

@@ -38,6 +38,8 @@ def require_ended(task: Task, _facts: Facts, **_options: object) -> Task:
     """Return a task that may be resubmitted, or raise `CannotResubmit`."""
     if not task.status.is_final:
         raise CannotResubmit(task.id, task.status, "It will still run.")
+    if task.is_input_forgotten:
+        raise CannotResubmit(task.id, task.status, transitions.FORGOTTEN_INPUT_ADVICE)
     return task
 
 
@@ -158,7 +160,7 @@ def _make_copies(
         try:
             old = ledger.fill(task)
             copy = copy_of(changed(old, needs=renewed(old.needs)) if old.needs else old, number)
-        except (DamagedObject, TaskNotFound) as error:
+        except (CannotResubmit, DamagedObject, TaskNotFound) as error:
             new[task.id] = error
         else:
             yield copy

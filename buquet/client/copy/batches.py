@@ -12,9 +12,9 @@ from functools import partial
 
 from attrs import define, evolve, field
 
-from buquet.core import codec, id_runs, index, keys, transitions
+from buquet.core import codec, forgetting, id_runs, index, keys, transitions
 from buquet.core.copies import Difference, Verdict, compare_batches, is_past_run
-from buquet.core.model import Batch
+from buquet.core.model import FORGET_INPUT, Batch
 from buquet.core.schedule import Schedule
 from buquet.errors import Contention, DamagedObject, StoreUnclear
 from buquet.ledger.ledger import MAX_TRIES, Ledger
@@ -162,6 +162,7 @@ class BatchCopier:
             codec.encode_batch(batch),
             old.etag if old else None,
             add=tuple(sorted(new_entries)),
+            drop=self._forgotten_payload_keys(batch, old),
             is_durable=False,  # the copy's last write waits for the disk
             begun=store.clock.monotonic(),
             modified=max((task.updated_at for task in batch.tasks), default=None),
@@ -174,6 +175,13 @@ class BatchCopier:
             return True
         answer = store.commit(change)
         return not isinstance(answer, Conflict)
+
+    def _forgotten_payload_keys(self, batch: Batch, old: Loaded | None) -> tuple[str, ...]:
+        """Return the target's large inputs that the source's batch has forgotten."""
+        if FORGET_INPUT not in batch.requires:
+            return ()
+        copied = old or self._target.load(batch.id)  # it may be only in its first entry
+        return forgetting.payload_keys_to_drop(copied.batch, batch) if copied else ()
 
 
 def _payload_keys(batch: Batch) -> set[str]:

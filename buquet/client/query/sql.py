@@ -33,7 +33,7 @@ from buquet.core.backlog import NEAR_DEADLINE, Backlog
 from buquet.core.calls import DJANGO_PREFIX, django_function_of, without_queue
 from buquet.core.index import INDEXED_STATUSES
 from buquet.core.keys import EndedKey, Entry
-from buquet.core.model import DEPENDENCIES, FLAT_KEYS, TaskStatus
+from buquet.core.model import DEPENDENCIES, FLAT_KEYS, FORGET_INPUT, TaskStatus
 from buquet.core.times import rfc3339
 from buquet.store import Listed
 from buquet.store.base import SqlStore
@@ -58,8 +58,10 @@ _BATCH_OF_ENTRY = f"substr(key, CASE WHEN {_IS_CURRENT_KEY_FORMAT} THEN 29 ELSE 
 _IS_CHOSEN_KEY = "key IN (SELECT value FROM json_each(:chosen))"
 _REQUIRES_NO_EXTRA_FEATURES = f"""{_BODY} LIKE '%"requires":["{FLAT_KEYS}"]%'"""
 _REQUIRES_ONLY_DEPENDENCIES = f"""{_BODY} LIKE '%"requires":["{FLAT_KEYS}","{DEPENDENCIES}"]%'"""
+_REQUIRES_ONLY_FORGETTING = f"""{_BODY} LIKE '%"requires":["{FLAT_KEYS}","{FORGET_INPUT}"]%'"""
 _IS_COUNTABLE_IN_SQL = (
-    f"({_REQUIRES_NO_EXTRA_FEATURES} OR {_REQUIRES_ONLY_DEPENDENCIES})"
+    f"({_REQUIRES_NO_EXTRA_FEATURES} OR {_REQUIRES_ONLY_DEPENDENCIES}"
+    f" OR {_REQUIRES_ONLY_FORGETTING})"
     f" AND {_BODY} NOT LIKE '%lease_id%'"
 )
 _BODY_JSON = f"CASE WHEN json_valid({_BODY}) THEN {_BODY} ELSE '{{}}' END"

@@ -304,7 +304,7 @@ def _send_task_finished_signal(
     queue: Queue, stored: StoredTask, error: BaseException | None
 ) -> None:
     """Send Django's `task_finished` signal for a task whose final outcome has been stored."""
-    stored = queue.get(stored.id) if stored.apart else stored
+    stored = queue.ledger.fill(stored)
     try:
         result = result_of(stored, django_task_of(stored))
     except TASK_LOOKUP_ERRORS:

@@ -136,8 +136,11 @@ def write(database: str, backend: str, item: Item, now: datetime) -> Any:
         for name, (to_json, _) in _JSON_CONVERTERS_BY_OPTION.items()
         if written.get(name) is not None
     }
-    if not item.queue_name:  # version 0.5 can't relay a row that has this option
+    # Version 0.5 can't relay a row that has these options.
+    if not item.queue_name:
         written.pop("queue_name", None)
+    if not terms.forget_input:
+        written.pop("forget_input", None)
     call = {"type": item.declared_type, "input": item.input, "note": item.note, "options": written}
     receipt = token_hex(8)
     row = rows(database).model(

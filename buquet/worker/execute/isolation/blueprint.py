@@ -109,7 +109,7 @@ class HandlerReference:
     @classmethod
     def to(cls, handler: Handler) -> HandlerReference:
         """Describe a handler."""
-        needed = handler.options.keys() & {"output_schema", "aliases"}
+        needed = handler.options.keys() & {"output_schema", "forget_output", "aliases"}
         return cls(
             module=getattr(handler.function, "__module__", None) or "builtins",
             function=Reference.to(handler.function),
