@@ -178,6 +178,10 @@ class SqlStore(ABC):
     def select(self, query: str, **values: object) -> Sequence[Any]:
         """Return the rows of a query, given the values of its named parameters."""
 
+    def add_time_index(self) -> None:
+        """Index the batches by their last change, if they are not yet. It never raises."""
+        return
+
 
 def commit_in_steps(
     store: Store, change: Change, drop: Callable[[Sequence[str]], None]

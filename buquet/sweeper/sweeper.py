@@ -36,6 +36,7 @@ from buquet.ledger.reader import ListedEntry, Loaded
 from buquet.ledger.watermark import Watermark, lowest_new_entry_key
 from buquet.pickles import public
 from buquet.store import Listed, walk
+from buquet.store.base import SqlStore
 from buquet.store.check import PREFIX as CHECK_PREFIX
 from buquet.store.patience import without_retries
 from buquet.sweeper.blocked import BlockedBatches
@@ -165,6 +166,8 @@ class Sweeper:
             self._plan(report, ahead)
             self._sweep(report, ahead, full=full)
             self._ledger.recheck_unclear_commits()
+        if isinstance(self._ledger.store, SqlStore):
+            self._ledger.store.add_time_index()
         return report
 
     def _plan(self, report: SweepReport, ahead: timedelta) -> None:

@@ -25,7 +25,7 @@ from buquet.store.check import (
 )
 from buquet.store.s3 import S3Store
 from buquet.store.s3.store import read_settings
-from buquet.store.sqlite import SqliteStore
+from buquet.store.sqlite import SqliteStore, time_index
 from buquet.store.sqlite.disk import NETWORK_FILESYSTEMS, SHARED_FOLDER_FILESYSTEMS, filesystem_of
 from buquet.store.sqlite.library import has_wal_reset_bug, require_version
 
@@ -138,6 +138,10 @@ def _check_sqlite_file(store: SqliteStore) -> Iterator[Finding]:
     fault = "Not enabled, so readers and writers block each other. Move the file to another disk."
     yield ok_or_problem("write-ahead log", "" if has_log else fault, "Enabled.")
     yield _check_sqlite_version()
+    is_large = size >= time_index.MAX_BYTES_INDEXED_IN_USE  # or a worker adds the index
+    if is_large and not store.select(time_index.SELECT_TIME_INDEX):
+        text = "Lists read every finished task. Stop all processes, and run: buquet compact"
+        yield Finding(Level.WARN, "index by time", text)
 
 
 def _check_disk(kind: str | None) -> Finding:

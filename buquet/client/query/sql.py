@@ -1,8 +1,8 @@
 """Finds and counts tasks with SQL queries, if the store is SQLite.
 
-The SQL table is indexed only by key, since another index would slow down every write. So these
-queries scan rows, and read an object's body only if its key is not enough. They rely on the formats
-in docs/internals/protocol.md.
+The table is indexed by key, and its batches by their last change, unless the file is old and large.
+These queries read an object's body only if its key is not enough. They rely on the formats in
+docs/internals/protocol.md.
 """
 
 # ruff: noqa: S608 -- the only user input in a query is times and plain words
@@ -43,6 +43,12 @@ SCANNED_ROWS_PER_LOOKUP = 20
 
 MAX_LOOKUPS = 20_000
 
+_ROWS_PER_ROUND = (RECENT_TASKS_TO_LIST, 10 * RECENT_TASKS_TO_LIST, 100 * RECENT_TASKS_TO_LIST)
+"""How many of the newest rows a list asks for, as its reader goes on, before it asks for all.
+
+Each round starts over: a cursor would miss batches that have changed in between.
+"""
+
 # The parts of an entry's key.
 _KEY_MINUTE = slice(17)
 _KEY_MICROS = slice(19, 27)
@@ -52,6 +58,7 @@ _KEY_SUFFIX = slice(64, None)
 _BODY = "CAST(body AS TEXT)"
 _IS_ENTRY_ROW = "key > 'ready/' AND key < 'ready0'"
 # A `+` keeps SQLite from using a term on the index, where it would read each row's body.
+# The first term is also the condition of the index by time.
 _IS_BATCH_ROW = "key > 'tasks/' AND +key < 'tasks0'"
 _IS_CURRENT_KEY_FORMAT = "substr(key, 19, 1) = '/'"
 _BATCH_OF_ENTRY = f"substr(key, CASE WHEN {_IS_CURRENT_KEY_FORMAT} THEN 29 ELSE 18 END, 36)"
@@ -71,10 +78,14 @@ _NAME_FIELDS = "json_extract(value, '$.task_type', '$.function', '$.input.task',
 
 def has_more_keys_than(store: SqlStore, prefix: str, number: int) -> bool:
     """Return whether there are more than `number` keys under a prefix."""
+    return _key_at(store, prefix, number) is not None
+
+
+def _key_at(store: SqlStore, prefix: str, number: int) -> str | None:
+    """Return the key that follows the first `number` under a prefix; None if there is none."""
     query = "SELECT key FROM buquet_objects WHERE key > :prefix ORDER BY key LIMIT 1 OFFSET :number"
-    return any(
-        key.startswith(prefix) for (key,) in store.select(query, prefix=prefix, number=number)
-    )
+    rows = store.select(query, prefix=prefix, number=number)
+    return next((key for (key,) in rows if key.startswith(prefix)), None)
 
 
 # --- lists
@@ -83,20 +94,37 @@ def has_more_keys_than(store: SqlStore, prefix: str, number: int) -> bool:
 def candidates(store: SqlStore, wanted: Selection) -> Iterator[CandidateBatch]:
     """Iterate over the batches that may match, last changed first. Batches may repeat."""
     filters = "".join(f" AND {each}" for each in _filter_conditions(wanted))
-    query = " UNION ALL ".join(
-        f"SELECT key, modified FROM buquet_objects WHERE {condition}{filters}"
-        for condition in _row_conditions(store, wanted)
-    )
-    # The second query starts over: a cursor would miss batches that have changed in between.
-    for limit in (RECENT_TASKS_TO_LIST, -1):
-        rows = store.select(f"{query} ORDER BY modified DESC LIMIT {limit}")
-        listed = (Listed(key, EPOCH + at * timedelta.resolution) for key, at in rows)
-        yield from candidates_of(listed, wanted)
-        if len(rows) < limit:
-            return
+    for ended_since in _ended_minutes(store, wanted):
+        query = " UNION ALL ".join(
+            f"SELECT key, modified FROM buquet_objects WHERE {condition}{filters}"
+            for condition in _row_conditions(store, wanted, ended_since)
+        )
+        for limit in (*_ROWS_PER_ROUND, -1):
+            rows = store.select(f"{query} ORDER BY modified DESC LIMIT {limit}")
+            listed = (Listed(key, EPOCH + at * timedelta.resolution) for key, at in rows)
+            yield from candidates_of(listed, wanted)
+            if len(rows) < limit:
+                break
 
 
-def _row_conditions(store: SqlStore, wanted: Selection) -> Iterator[str]:
+def _ended_minutes(store: SqlStore, wanted: Selection) -> Iterator[int]:
+    """Yield ever earlier minutes, back to which a list follows the `ended` keys.
+
+    A list of one such status starts with its newest keys. Any other list needs all at once.
+    """
+    earliest = keys.minute_of(wanted.since) if wanted.since else 0
+    status, *others = wanted.statuses
+    if status in INDEXED_STATUSES and not others:
+        for number in _ROWS_PER_ROUND:
+            key = _key_at(store, keys.ended_prefix(status), number)
+            ended = keys.parse_ended(key) if key else None
+            if ended is None or ended.minute <= earliest:
+                break
+            yield ended.minute
+    yield earliest
+
+
+def _row_conditions(store: SqlStore, wanted: Selection, ended_since: int) -> Iterator[str]:
     """Yield conditions for the rows that may hold tasks of the wanted statuses."""
     statuses = set(wanted.statuses)
     if TaskStatus.PENDING in statuses and not wanted.has_only_started_tasks:
@@ -113,7 +141,7 @@ def _row_conditions(store: SqlStore, wanted: Selection) -> Iterator[str]:
     elif TaskStatus.RUNNING in statuses:
         yield f"{_unfinished_batches_condition(store)} AND {_body_contains('lease_id')}"
     for status in statuses.intersection(INDEXED_STATUSES):
-        yield _ended_batches_condition(store, status, 0)
+        yield _ended_batches_condition(store, status, ended_since)
     if TaskStatus.ARCHIVED in statuses:
         yield f"{_IS_BATCH_ROW} AND {_body_contains('archived')}"
 
@@ -124,10 +152,7 @@ def _filter_conditions(wanted: Selection) -> Iterator[str]:
     They never skip a match, even if the stored JSON escapes some of its text.
     """
     if wanted.since:
-        yield (
-            "modified >= "
-            f"{(wanted.since - MODIFIED_TIME_TOLERANCE - EPOCH) // timedelta.resolution}"
-        )
+        yield _modified_since(wanted.since)
     if wanted.until:
         yield (
             f"(modified < {(wanted.until - EPOCH) // timedelta.resolution}"
@@ -143,6 +168,11 @@ def _filter_conditions(wanted: Selection) -> Iterator[str]:
     for word in _search_words(_text_in_input(wanted)):
         if word.lower() not in "null":  # an input that is null is left out
             yield f"({_body_contains(word)} OR {_body_contains('apart')})"
+
+
+def _modified_since(changed_at: datetime) -> str:
+    """Return a condition for the rows whose tasks may have changed since a time."""
+    return f"modified >= {(changed_at - MODIFIED_TIME_TOLERANCE - EPOCH) // timedelta.resolution}"
 
 
 def _text_in_input(wanted: Selection) -> str:
@@ -179,7 +209,8 @@ def _ended_batches_condition(store: SqlStore, status: TaskStatus, since: int) ->
     """Return a condition for the batches with tasks that ended in a status since a minute."""
     prefix = keys.ended_prefix(status)
     last = EndedKey(status, since, "~").key
-    return _batches_condition(store, "substr(key, -36)", f"key > '{prefix}' AND key < '{last}'")
+    batches = _batches_condition(store, "substr(key, -36)", f"key > '{prefix}' AND key < '{last}'")
+    return f"{batches} AND {_modified_since(keys.time_of_epoch_minute(since))}"  # it bounds a scan
 
 
 def _batches_condition(store: SqlStore, batch_id: str, where: str) -> str:

@@ -11,6 +11,7 @@ from buquet.store.sqlite.disk import disk_that_fills_first
 from buquet.store.sqlite.errors import is_busy, is_full, translating_errors
 from buquet.store.sqlite.library import require_version
 from buquet.store.sqlite.pool import CREATE_TABLE, is_missing
+from buquet.store.sqlite.time_index import CREATE_TIME_INDEX
 
 _SELECT_SCHEMA = "SELECT sql FROM sqlite_master WHERE name = 'buquet_objects'"
 
@@ -32,7 +33,7 @@ PRAGMA temp_store = DEFAULT; -- changing it deletes the temporary file
 
 
 def compact(path: Path) -> None:
-    """Convert a file and shrink it. Each step is one transaction, so a kill loses nothing.
+    """Convert, shrink and index a file. Each step is a transaction, so a kill loses nothing.
 
     Raises:
         StoreUnavailable: if the file is in use, since workers would lose their leases while they
@@ -80,6 +81,7 @@ def _rewrite(connection: sqlite3.Connection, *, converts: bool) -> None:
         if converts:
             connection.executescript(_CONVERT_TABLE_SQL)
         connection.execute("VACUUM")
+        connection.execute(CREATE_TIME_INDEX)
     finally:
         with suppress(sqlite3.Error):  # the next store to open the file does this too
             connection.rollback()

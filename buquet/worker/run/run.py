@@ -18,6 +18,7 @@ from buquet.events import metrics
 from buquet.events.hooks import HookCallers
 from buquet.handlers.hooks import TaskHooks
 from buquet.ledger.compare_and_set import FALSE_CONFLICT
+from buquet.store.base import SqlStore
 from buquet.store.check import recheck_conditions
 from buquet.sweeper import Sweeper
 from buquet.worker.claim.claimed_batch import ClaimContext, ClaimedBatches
@@ -191,6 +192,8 @@ class Run:
             self._children.check(should_stop)
             clock = self._ledger.store.clock
             retry_until_available(self.heartbeat.beat, clock, stop, self._ends_at)
+            if isinstance(self._ledger.store, SqlStore):  # this worker may never sweep
+                self._ledger.store.add_time_index()
 
         self.pool.must_stop = must_stop
         burst = Burst(self._queue, self._context, self.poller, self.registration)

@@ -1,0 +1,144 @@
+"""How long lists and reports take on SQLite, among many finished tasks and a tenth as many."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator
+from datetime import date, timedelta
+from functools import partial
+from hashlib import sha256
+from importlib.metadata import version
+from pathlib import Path
+from time import process_time
+from typing import Any
+from wsgiref.util import setup_testing_defaults
+
+from buquet import Queue, Worker
+from buquet.core import codec, index, keys
+from buquet.dashboard import Dashboard, Viewer
+from buquet.store import Change, MemoryStore, walk
+from buquet.store.sqlite import SqliteStore
+from buquet.testing import FakeClock
+from scripts.bench.figures import Beside, Figure, at_most, ratios
+from scripts.bench.settings import Settings, folder
+
+TASKS = 300_000
+TASKS_PER_DAY = 500
+DAY = timedelta(days=1)
+
+
+def _last_50(queue: Queue, **filters: Any) -> object:
+    return [task.id for task in queue.list(limit=50, **filters)]
+
+
+def _of_a_day(queue: Queue, **filters: Any) -> object:
+    return [task.id for task in queue.list(since=queue.now() - DAY, **filters)]
+
+
+def _page(queue: Queue, path: str, query: str = "") -> object:
+    def require_success(status: str, _headers: object) -> None:
+        if not status.startswith("200"):
+            raise RuntimeError(f"The dashboard has answered {path} with {status}.")
+
+    environ = {"PATH_INFO": f"/queue{path}", "SCRIPT_NAME": "", "QUERY_STRING": query}
+    setup_testing_defaults(environ)
+    return b"".join(Dashboard(queue, viewer=lambda _: Viewer("bench"))(environ, require_success))
+
+
+QUESTIONS: dict[str, Callable[[Queue], object]] = {
+    "the last 50": _last_50,
+    **{
+        f"the last 50 {status}": partial(_last_50, status=status)
+        for status in ("completed", "failed", "expired", "cancelled", "archived", "pending")
+    },
+    "the last 50 of a type": partial(_last_50, task_type="mail"),
+    "an argument within a day": partial(_of_a_day, input={"user": 7}),
+    "an error within a day": partial(_of_a_day, status="failed", error="no such"),
+    "the dashboard's overview": partial(_page, path="/"),
+    "the dashboard's list": partial(_page, path="/tasks"),
+    "the dashboard's report of a day": partial(_page, path="/report", query="since=1d"),
+}
+
+
+def measure(settings: Settings) -> Iterator[Figure]:
+    """Ask each question of both files, in turns."""
+    days = max(settings.sized(TASKS) // TASKS_PER_DAY // 10, 1)
+    with (
+        folder() as where,
+        filled(where / "few", days) as few,
+        filled(where / "many", 10 * days) as many,
+    ):
+        for name, ask in QUESTIONS.items():
+            pairs = [(_cpu_ms(ask, few), _cpu_ms(ask, many)) for _ in range(settings.runs)]
+            yield _figure(name, days * TASKS_PER_DAY, pairs)
+
+
+def _cpu_ms(ask: Callable[[Queue], object], queue: Queue) -> float:
+    ask(queue)  # for imports and caches
+    begun = process_time()
+    ask(queue)
+    return 1000 * (process_time() - begun)
+
+
+def _figure(name: str, fewer: int, pairs: list[tuple[float, float]]) -> Figure:
+    measured = partial(Beside, who="buquet", version=version("buquet"), unit="ms")
+    few = measured(how=f"among {fewer:,}", runs=tuple(pair[0] for pair in pairs))
+    many = measured(how=f"among {10 * fewer:,}", runs=tuple(pair[1] for pair in pairs))
+    what = f"{name}: CPU time"
+    return Figure(what=what, unit="x", runs=ratios(many, few), aim=at_most(2), beside=(few, many))
+
+
+def filled(path: Path, days: int) -> Queue:
+    """Return a queue in which one day of single tasks has repeated itself, up to the present."""
+    clock = FakeClock()
+    day = _run_one_day(clock)
+    store = SqliteStore(path, clock=clock)
+    for age in reversed(range(days)):
+        store.commit_many([_moved_back(body, age, clock) for body in day])
+    queue = Queue(store)
+    queue.submit("mail", {"user": 7}, delay=DAY)
+    return queue
+
+
+def _run_one_day(clock: FakeClock) -> list[str]:
+    """Return the batches of a day's tasks. Of twenty, one ends in each way but completion."""
+    queue = Queue(MemoryStore(clock))
+    worker = Worker(queue)
+    for name in ("mail", "mail_digest"):
+        worker.task(name)(lambda input: input["user"])
+    for number in range(TASKS_PER_DAY):
+        clock.advance(DAY.total_seconds() / TASKS_PER_DAY)
+        input = None if number % 20 == 0 else {"user": number}
+        name = "mail_digest" if number % 3 else "mail"
+        task = queue.submit(name, input, max_retries=0, headers={"user": str(number)})
+        if number % 20 == 1:
+            queue.mark_expired(task.id)
+        elif number % 20 == 2:
+            queue.cancel(task.id)
+        worker.drain()
+        if number % 20 == 3:
+            queue.archive(task.id)
+    found = queue.store.get_many([listed.key for listed in walk(queue.store, keys.BATCHES)])
+    bodies = [stored.body.decode() for stored in found.values()]
+    return sorted(bodies, key=lambda body: body.partition('"created_at"')[2])
+
+
+def _moved_back(body: str, days: int, clock: FakeClock) -> Change:
+    """Return the write of a batch with another id, whose times are some days earlier."""
+    old_id = codec.loads(body)["id"]
+    new_id = sha256(f"{old_id} {days}".encode()).hexdigest()[:8] + old_id[8:]
+    body = body.replace(old_id, new_id)
+    body = re.sub(
+        r"\d{4}-\d\d-\d\d(?=T)", lambda found: str(date.fromisoformat(found[0]) - days * DAY), body
+    )
+    key = keys.batch_key(new_id)
+    batch = codec.decode_batch(body.encode(), key)
+    return Change(
+        key,
+        body.encode(),
+        None,
+        add=tuple(index.entries(batch)),
+        is_durable=False,
+        begun=clock.monotonic(),
+        modified=batch.tasks[0].updated_at,
+    )
