@@ -18,6 +18,7 @@ from buquet.cli.output import show
 from buquet.cli.session import Session
 from buquet.client.change.actions import Action
 from buquet.client.query.arguments import parse_input_filter
+from buquet.client.query.headers import parse_header_filter
 from buquet.client.query.selection import Filters, Selection
 from buquet.client.queue import Queue
 from buquet.core import texts, times
@@ -71,6 +72,9 @@ class Selector:
             "--arg",
         ),
     ] = None
+    with_header: Annotated[
+        list[str] | None, option("NAME=VALUE", "Only tasks with exactly this header. Repeatable.")
+    ] = None
     retrying: Annotated[
         bool, flag("--retrying", "Only tasks that are pending after a failed attempt.")
     ] = False
@@ -87,8 +91,9 @@ class Selector:
     def has_filters(self) -> bool:
         """Whether any filter is set. `--limit` is not a filter."""
         given = (self.task_type, self.since, self.until, self.worker, self.error, self.input)
-        others = (self.statuses, self.queue_name, self.arguments, self.retrying, self.waiting)
-        return any(others) or any(each is not None for each in given)
+        lists = (self.statuses, self.queue_name, self.arguments, self.with_header)
+        has_flag = self.retrying or self.waiting
+        return has_flag or any(lists) or any(value is not None for value in given)
 
     @property
     def sole_type_filter(self) -> str | None:
@@ -114,6 +119,7 @@ class Selector:
             "worker": self.worker,
             "error": self.error,
             "input": parse_input_filter(self.input, self.arguments or ()),
+            "with_headers": parse_header_filter(self.with_header or ()),
             "retrying": self.retrying or None,
             "waiting": self.waiting or None,
         }

@@ -9,6 +9,7 @@ from fnmatch import fnmatchcase
 from attrs import fields_dict, frozen
 
 from buquet.client.query.arguments import parse_input_filter
+from buquet.client.query.headers import parse_header_filter
 from buquet.client.query.selection import Filters, Selection
 from buquet.core.model import Task, TaskStatus
 from buquet.core.times import earlier, parse_time_or_age
@@ -22,6 +23,7 @@ FILTER_NAMES = (
     "type",
     "input",
     "arg",
+    "header",
     "error",
     "worker",
     "since",
@@ -37,6 +39,8 @@ PENDING_SUBSTATUSES = ("scheduled", "retrying", "waiting")
 def from_parameters(values: Parameters) -> dict[str, str]:
     """Return the non-empty filters of a query or a form."""
     found = {name: values[name][0].strip() for name in FILTER_NAMES if values.get(name)}
+    if "header" in found:  # it matches exactly, with any spaces
+        found["header"] = values["header"][0]
     return {name: text for name, text in found.items() if text}
 
 
@@ -48,7 +52,7 @@ class _DisplayNameSelection(Selection):
     name_of: Callable[[Task], str]
 
     def matches(self, task: Task) -> bool:
-        names = (self.name_of(task), task.task_type)
+        names = (self.name_of(task), task.declared_type)
         return any(fnmatchcase(each, self.name) for each in names) and super().matches(task)
 
 
@@ -75,6 +79,7 @@ def selection(
         "input": parse_input_filter(
             chosen.get("input"), [chosen["arg"]] if "arg" in chosen else ()
         ),
+        "with_headers": parse_header_filter([chosen["header"]] if "header" in chosen else ()),
         "error": chosen.get("error"),
         "worker": chosen.get("worker"),
         "retrying": only == "retrying" if only else None,

@@ -31,6 +31,9 @@ from buquet.dashboard.widgets import (
 MAX_TEXT_CHARACTERS = 20_000
 """How many characters of an input, an output or an error the page shows."""
 
+MAX_LINKED_HEADER_CHARACTERS = 300
+"""Web servers refuse a long URL."""
+
 MAX_HISTORY_DETAIL_CHARACTERS = 500
 """How many characters the history shows of an error or another detail."""
 
@@ -60,7 +63,7 @@ def task(view: View, task_id: str) -> Page:
             needed_by,
             _payload_section(view, found, "input"),
             _payload_section(view, found, "output") if has_output else None,
-            [tag.h2("Headers"), definition_list(found.headers)] if found.headers else None,
+            _headers_section(view, found) if found.headers else None,
             tag.h2("History"),
             tag.ol(_history_rows(found, now), class_="history"),
         ),
@@ -92,6 +95,17 @@ def _labelled_fields(view: View, found: Task, now: datetime) -> dict[str, object
         "Worker": view.link_to_list(worker, worker=worker) if worker else None,
         "Cancelled by": found.cancelled_by,
     }
+
+
+def _headers_section(view: View, found: Task) -> Markup:
+    """Return a task's headers. Each links to the tasks that have it, if a form can hold it."""
+    shown: dict[str, object] = {}
+    for name, value in found.headers.items():
+        pair = f"{name}={value}"
+        is_short_line = pair.isprintable() and len(pair) <= MAX_LINKED_HEADER_CHARACTERS
+        is_linked = name and value and "=" not in name and is_short_line
+        shown[name] = view.link_to_list(value, header=pair) if is_linked else value
+    return markup(tag.h2("Headers"), definition_list(shown))
 
 
 def _payload_section(view: View, found: Task, name: str) -> Markup:

@@ -48,6 +48,7 @@ _LABEL_AND_HINT_BY_FILTER = {
     "type": ("Type", "shop.*"),
     "input": ("Input", "contains"),
     "arg": ("Argument", "order=1234"),
+    "header": ("Header", "user=7"),
     "error": ("Error", "contains"),
     "worker": ("Worker", "id prefix"),
     "since": ("Changed since", "2h"),

@@ -53,6 +53,7 @@ QUESTIONS: dict[str, Callable[[Queue], object]] = {
     },
     "the last 50 of a type": partial(_last_50, task_type="mail"),
     "an argument within a day": partial(_of_a_day, input={"user": 7}),
+    "a header within a day": partial(_of_a_day, with_headers={"user": "7"}),
     "an error within a day": partial(_of_a_day, status="failed", error="no such"),
     "the dashboard's overview": partial(_page, path="/"),
     "the dashboard's list": partial(_page, path="/tasks"),

@@ -10,6 +10,7 @@ from buquet import PermanentError, Queue, TaskStatus, Worker, connect
 from buquet.cli.commands import changes
 from buquet.testing import FakeClock
 from tests.cli.terminal import on_terminal, without_colours
+from tests.client.query.test_headers import TYPED
 
 Cli = Callable[..., Any]
 
@@ -234,3 +235,16 @@ def test_status_shows_several_tasks(cli: Cli, failed: list[str]) -> None:
     assert [part.splitlines()[0] for part in shown.split("\n\n")] == [f"id: {i}" for i in failed]
     assert one["id"] == failed[0]
     assert [task["id"] for task in two] == failed
+
+
+def test_with_header_selects_exactly_or_is_refused(cli, queue):
+    tasks = [queue.submit("mail", headers={"user": value}) for value in TYPED]
+
+    for pairs in ([""], ["user"], ["=7"], ["user=7", "user=77"]):
+        flags = [f"--with-header={pair}" for pair in pairs]
+        assert cli("cancel", "--type", "mail", *flags).exit_code == 2
+    for task in tasks:
+        flag = f"--with-header=user={task.headers['user']}"
+        assert cli("list", "--status", "pending", "--fields", "id", flag).stdout == f"{task.id}\n"
+        assert cli("cancel", flag).exit_code == 0
+    assert list(queue.list("pending")) == []

@@ -308,3 +308,16 @@ def test_a_named_queue_is_seen_paused_and_resumed_after_a_deploy(site: Site, que
     site.window.click("Archive")
     site.window.click("Archive 2 tasks")
     assert [task.task_type for task in queue.list("expired")] == ["resize"]
+
+
+def test_a_header_links_to_its_tasks_and_stays_text(site: Site, queue: Queue) -> None:
+    value = '<i>Zoë "100%" & a=b</i>'
+    own, _ = (queue.submit("mail", headers={"user": text}) for text in (f"{value} ", value))
+    site.open(f"/queue/tasks/{own.id}")
+
+    site.window.click(value)
+    site.window.click("Show")
+
+    listed = "return [...document.querySelectorAll('input[name=id]')].map(box => box.value)"
+    assert site.window.run(listed) == [own.id]
+    assert site.window.run("return document.querySelector('i')") is None

@@ -1,4 +1,4 @@
-"""Selects tasks by status, type, queue name, time, worker, error or input."""
+"""Selects tasks by status, type, queue name, time, worker, error, input or headers."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from typing import Any, TypedDict
 from attrs import define, field, frozen
 
 from buquet.client.query.arguments import ArgumentFilter, HandlerLookup
+from buquet.client.query.headers import checked_header_filter
 from buquet.clock import EPOCH
 from buquet.core import texts
 from buquet.core.backlog import is_retrying
@@ -106,6 +107,8 @@ class MoreFilters(TypedDict, total=False):
     input: str | Mapping[str, Any] | None
     """Only tasks whose input, as JSON, contains this text, ignoring case. With a dict, only tasks
     that were submitted with exactly these values for these arguments."""
+    with_headers: Mapping[str, str] | None
+    """Only tasks that have all these headers, with exactly these values."""
     retrying: bool | None
     """True for only the tasks that are pending after a failed attempt, False for the others."""
     waiting: bool | None
@@ -138,6 +141,7 @@ class Selection:
     error: str | None = None
     input: str | None = None
     arguments: ArgumentFilter | None = None
+    headers: Mapping[str, str] | None = None
     retrying: bool | None = None
     waiting: bool | None = None
     due_after: datetime | None = None
@@ -187,6 +191,7 @@ class Selection:
             error=_checked_text(given, "error"),
             input=None if arguments else _checked_text(given, "input", "a string or a dict"),
             arguments=arguments,
+            headers=checked_header_filter(given.get("with_headers")),
             limit=limit,
         )
 
@@ -235,6 +240,7 @@ class Selection:
             and (self.until is None or task.updated_at < self.until)
             and (self.worker is None or (task.worker_id or "").startswith(self.worker))
             and (self.error is None or self.error.lower() in (task.last_error or "").lower())
+            and (self.headers is None or self.headers.items() <= task.headers.items())
             and (self.input is None or _json_contains(task.input, self.input))
             and self.matches_queue(task.task_type)
             and (self.arguments is None or self.arguments.matches(task))

@@ -5,7 +5,7 @@ These queries read an object's body only if its key is not enough. They rely on 
 docs/internals/protocol.md.
 """
 
-# ruff: noqa: S608 -- the only user input in a query is times and plain words
+# ruff: noqa: S608 -- the only user input in a query is times, plain words and hex digits
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import re
 from collections import defaultdict
 from collections.abc import Container, Iterator
 from datetime import datetime, timedelta
-from itertools import takewhile
+from itertools import islice, takewhile
 from operator import itemgetter, methodcaller
 
 from attrs import evolve
@@ -165,6 +165,8 @@ def _filter_conditions(wanted: Selection) -> Iterator[str]:
         yield _body_contains("retry_count")
     for text in ((wanted.task_type or "").partition("[")[0], wanted.worker, wanted.error):
         yield from map(_body_contains, _search_words(text or ""))
+    if wanted.headers:
+        yield from map(_body_contains_string, islice(wanted.headers.values(), 3))
     for word in _search_words(_text_in_input(wanted)):
         if word.lower() not in "null":  # an input that is null is left out
             yield f"({_body_contains(word)} OR {_body_contains('apart')})"
@@ -198,6 +200,14 @@ def _search_words(text: str) -> list[str]:
 
 def _body_contains(word: str) -> str:
     return f"{_BODY} LIKE '%{word}%'"
+
+
+def _body_contains_string(text: str) -> str:
+    """Return a condition for a whole JSON string, whether or not its writer escaped non-ASCII."""
+    spellings = dict.fromkeys((json.dumps(text, ensure_ascii=False), json.dumps(text)))
+    digits = [spelling.encode(errors="surrogatepass").hex() for spelling in spellings]
+    searches = " OR ".join(f"instr(body, x'{hex_text}')" for hex_text in digits)
+    return f"({searches})"
 
 
 def _unfinished_batches_condition(store: SqlStore) -> str:
