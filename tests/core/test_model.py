@@ -230,7 +230,13 @@ def test_a_dict_of_a_task_has_all_its_fields_as_json() -> None:
         "input_defaults",
         "output_defaults",
     }
-    assert set(shown) == stored | {"name", "expiry_reason", "depends_on", "is_waiting"}
+    assert set(shown) == stored | {
+        "name",
+        "expiry_reason",
+        "depends_on",
+        "is_waiting",
+        "is_input_forgotten",
+    }
     assert shown["status"] == "expired"
     assert shown["expired_at"] == "2026-01-01T12:00:01.000000Z"
     assert shown["history"][1]["event"] == "expired"
