@@ -24,7 +24,7 @@ from buquet.errors import ConfigurationError, StoreAccessDenied
 from buquet.handlers.options import SubmitOptions
 from buquet.process.loading import EXAMPLE_WORKER_PATH, load_worker, require_cwd_exists
 from buquet.store import Store
-from buquet.store.location import url_of
+from buquet.store.location import SITE_URL_VARIABLE, url_of
 from buquet.store.sqlite.pool import is_missing
 from buquet.testing.sandbox import is_test_run
 
@@ -235,6 +235,9 @@ def with_session(function: Callable[Concatenate[Session, _P], None]) -> Callable
     ) -> None:
         session: Session = context.find_object(Session) or Session()
         session.url = session.url if url is None else url
+        if not (os.environ.get("BUQUET_URL") or is_on_command_line(context, "url", "profile")):
+            # A command that a site's handler runs means that site's store.
+            session.url = os.environ.get(SITE_URL_VARIABLE, session.url)
         if site := _current_site.get():
             _take_defaults_from_site(session, site, context)
         session.as_json = session.as_json or as_json

@@ -189,7 +189,12 @@ def test_settings_that_read_the_environment_name_one_store_everywhere(manage, co
     (tmp_path / "buquet.toml").write_text('url = "sqlite:///other.db"')
     with (tmp_path / "shop/tasks.py").open("a") as module:
         module.write("import buquet\ntasks.task('bare')(lambda: buquet.connect().store.path.name)")
+        pause = [sys.executable, "-m", "buquet", "pause", "reports"]
+        module.write(
+            f"\nimport subprocess\ntasks.task('command')(lambda: subprocess.call({pause}))"
+        )
     with connect(path=tmp_path / "own.db") as queue:
+        queue.submit("command", {})
         isolated = queue.submit("in_child", {})
         bare = queue.submit("bare", {})
 
@@ -197,6 +202,7 @@ def test_settings_that_read_the_environment_name_one_store_everywhere(manage, co
 
         assert queue.get(isolated.id).status == "completed"
         assert queue.get(bare.id).output == "own.db"
+        assert list(queue.paused()) == ["reports"]
     assert [path.name for path in tmp_path.glob("*.db")] == ["own.db"]
 
 
