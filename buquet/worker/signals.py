@@ -23,13 +23,16 @@ def signal_handlers(numbers: Iterable[int], handler: Callable[[int, Any], None])
     """
     left_alone = (signal.SIG_IGN, None)  # None: not set by Python
     depth = len(_handlers.stack)
+    has_replaced_any = False
     try:
         for number in numbers:
             if signal.getsignal(number) not in left_alone:
+                has_replaced_any = True
                 _handlers.stack.append((number, signal.signal(number, handler)))
         yield
     finally:
-        _handlers.restore(depth)
+        if has_replaced_any:  # or they belong to the main thread, and this may be another
+            _handlers.restore(depth)
 
 
 class _ReplacedHandlers(Forkable):
