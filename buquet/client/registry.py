@@ -278,7 +278,7 @@ class Registry(HookDecorators):
             task, handler, call_of = self._as_schedulable_task(function)
             parameters = cast(Parameters, handler.parameters)
             parameters.require_dict_input(arguments or {})
-            _require_schedulable_options(handler, has_arguments=bool(arguments))
+            _require_schedulable_options(handler)
             if name is None and handler.aliases:
                 raise ConfigurationError(
                     f"Task {handler.task_type!r} has aliases, so its schedule needs a name. Pass "
@@ -474,11 +474,10 @@ def _reachable(
     return found
 
 
-def _require_schedulable_options(handler: Handler, *, has_arguments: bool) -> None:
+def _require_schedulable_options(handler: Handler) -> None:
     """Refuse options that runs of a schedule would ignore."""
-    allowed = [*INHERITED_OPTIONS, "ttl", "ttl_seconds"]
-    if not has_arguments:  # there is nothing to forget
-        allowed.append("forget_input")
+    # `forget_input` may be a default for all, and the schedule has to keep its input anyway.
+    allowed = (*INHERITED_OPTIONS, "ttl", "ttl_seconds", "forget_input")
     for name, value in handler.defaults.items():
         if value and name not in allowed:
             raise ConfigurationError(

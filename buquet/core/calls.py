@@ -7,13 +7,13 @@ from typing import Any
 DJANGO_PREFIX = "django:"
 """The prefix of the task types of `django.tasks`. All functions of a Django queue share a type."""
 
-_QUEUE_SEPARATOR = ":::"
+QUEUE_SEPARATOR = ":::"
 """It has only characters of a task type, so that earlier versions can prune and copy such tasks."""
 
 
 def type_in_queue(task_type: str, queue_name: str | None) -> str:
     """Return the type under which a call is stored, given the other queue that it chose, if any."""
-    return task_type + _QUEUE_SEPARATOR + queue_name if queue_name else task_type
+    return task_type + QUEUE_SEPARATOR + queue_name if queue_name else task_type
 
 
 def without_queue(task_type: str) -> str:
@@ -21,12 +21,12 @@ def without_queue(task_type: str) -> str:
 
     A declared type may be spelt the same way. So a task and its entry say whether a call chose.
     """
-    return task_type.rpartition(_QUEUE_SEPARATOR)[0] or task_type
+    return task_type.rpartition(QUEUE_SEPARATOR)[0] or task_type
 
 
 def queue_in_type(task_type: str) -> str | None:
     """Return the queue name that `type_in_queue` has added to a type, judging by its spelling."""
-    declared, _, queue_name = task_type.rpartition(_QUEUE_SEPARATOR)
+    declared, _, queue_name = task_type.rpartition(QUEUE_SEPARATOR)
     return queue_name if declared and queue_name else None
 
 

@@ -9,6 +9,7 @@ import pytest
 from buquet import Limit, Worker
 from tests.cli.commands.test_workers import TASK, record
 from tests.cli.terminal import on_terminal
+from tests.client.test_forgetting import cancel_before_the_payload_is_read
 from tests.support.helpers import World
 
 
@@ -79,8 +80,9 @@ def test_a_worker_with_many_types_counts_them_in_its_log(command, tmp_path, capl
     assert "Serving 50 task types from" in caplog.text
 
 
-def test_a_forgotten_input_is_not_shown_as_null(cli, queue):
-    task = queue.cancel(queue.submit("mail", "secret", forget_input="ended").id)
+def test_a_forgotten_input_is_not_shown_as_null_or_as_damage(cli, queue, monkeypatch):
+    task = queue.submit("mail", "x" * 70_000, forget_input="ended")
+    cancel_before_the_payload_is_read(monkeypatch, queue, task)
 
-    assert "forgotten" in cli("status", task.id).stdout
     assert cli("list", "--fields", "input").stdout == "forgotten\n"
+    assert "forgotten" in cli("status", task.id).stdout

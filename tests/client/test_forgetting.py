@@ -8,7 +8,6 @@ import pytest
 from buquet import (
     CannotReplay,
     CannotResubmit,
-    ConfigurationError,
     Queue,
     Registry,
     Sweeper,
@@ -155,9 +154,29 @@ def test_forgetting_and_another_queue_take_no_more_puts(moto_store, monkeypatch,
     assert count_puts() == count_puts(forget_input="ended", queue_name="bulk") > 0
 
 
-def test_a_schedule_is_refused_only_if_it_would_keep_arguments():
+def test_a_registry_that_forgets_by_default_may_have_schedules():
     tasks = Registry(forget_input="ended")
-    job = tasks.periodic("0 3 * * *")(tasks.task("job")(lambda token="": None))
 
-    with pytest.raises(ConfigurationError, match="can't have 'forget_input'"):
-        tasks.periodic("0 4 * * *", name="other", arguments={"token": SECRET})(job)
+    tasks.periodic("0 3 * * *", arguments={"days": 7})(tasks.task("job")(lambda days: None))
+
+    assert tasks.schedules["job"].input == {"days": 7}
+
+
+def cancel_before_the_payload_is_read(monkeypatch, queue, task):
+    def get(store, key, **options):
+        if key.startswith("payloads/") and pending:
+            queue.cancel(pending.pop().id)
+        return real(store, key, **options)
+
+    pending = [task]
+    real = type(queue.store).get
+    monkeypatch.setattr(type(queue.store), "get", get)
+
+
+def test_an_input_that_is_forgotten_during_a_copy_is_no_damage(memory_store, monkeypatch):
+    queue, target = Queue(memory_store), Queue(MemoryStore())
+    task = queue.submit("ok", SECRET * 10_000, forget_input="ended")
+    cancel_before_the_payload_is_read(monkeypatch, queue, task)
+
+    assert queue.copy_to(target).errors == []
+    assert target.get(task.id).is_input_forgotten

@@ -151,3 +151,15 @@ def test_a_queue_is_refused_where_it_would_be_unchecked_or_ignored(queue, tasks)
         queue.submit("unknown", queue_name="bulk")
     with pytest.raises(ConfigurationError, match="Runs of a schedule"):
         tasks.periodic("0 3 * * *")(declare(tasks)[1])
+    with pytest.raises(InvalidOptions, match="Submit 'send' with queue_name='bulk'"):
+        queue.submit("send:::bulk", {})
+
+
+def test_a_replayed_task_is_found_by_type_after_its_key_was_used_in_another_queue(queue, tasks):
+    send, bulk = declare(tasks, unique="key")
+    first, _ = (queue.cancel(function.submit().id) for function in (bulk, send))
+    queue.replay(first.id)
+
+    queue.cancel_by_type("send")
+
+    assert queue.get(first.id).status == "cancelled"

@@ -271,6 +271,9 @@ def list_tasks(
         is_quick = not everything and selector == only_running
         search = queue.inspector.tasks(wanted, MAX_FIRST_PAGE_REQUESTS if is_quick else math.inf)
         found = iter(search)
+        if "input" in names:  # a task may forget its large input while the list is printed
+            fill = queue.inspector.with_payloads
+            found = (fill(task) if task.forget_input else task for task in search)
         number = lists.show_list(islice(found, most), queue.now(), layout, names)
         if search.is_from_heartbeats and number == most:
             show.note(HEARTBEAT_LAG_NOTICE)

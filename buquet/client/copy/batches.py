@@ -114,7 +114,14 @@ class BatchCopier:
             if verdict is not Verdict.COPY:
                 break
             with suppress(StoreUnclear):  # the next comparison tells
-                yield from self._copy_payloads(batch, old)
+                gone = self._copy_payloads(batch, old)
+                may_be_forgotten = gone and FORGET_INPUT in batch.requires
+                if may_be_forgotten and self._has_changed_in_source(loaded):
+                    yield from self.copy(batch.id, may_be_pruned=False)
+                    return
+                for key in gone:  # the batch's other tasks are still worth copying
+                    self._source.log_skipped(key, DamagedObject(key, "it is gone"))
+                    yield key, Verdict.ERROR
                 if self._write(loaded, old):
                     break
         else:
@@ -137,16 +144,18 @@ class BatchCopier:
         current = self._source.load(loaded.batch.id)
         return current is None or current.etag != loaded.etag
 
-    def _copy_payloads(self, batch: Batch, old: Loaded | None) -> Iterator[Difference]:
+    def _copy_payloads(self, batch: Batch, old: Loaded | None) -> list[str]:
+        """Copy the payloads that the target lacks. Return the keys of those that are gone."""
+        gone = []
         missing = _payload_keys(batch)
         if old:
             missing -= _payload_keys(old.batch)
         for key in sorted(missing):
             if stored := self._source.store.get(key):
                 self._target.store.put(key, stored.body)
-            else:  # the batch's other tasks are still worth copying
-                self._source.log_skipped(key, DamagedObject(key, "it is gone"))
-                yield key, Verdict.ERROR
+            else:
+                gone.append(key)
+        return gone
 
     def _write(self, loaded: Loaded, old: Loaded | None) -> bool:
         """Write a batch and its entries. Return False if another writer came first."""

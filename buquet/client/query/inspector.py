@@ -230,7 +230,7 @@ class Inspector:
 
     def with_payloads(self, task: Task) -> Task:
         """Return a task with its large payloads loaded."""
-        return self._ledger.payloads.fill(task)
+        return self._ledger.fill(task)
 
     def progress(self, task: Task) -> Progress | None:
         """Read the progress of a task from its worker's last heartbeat."""

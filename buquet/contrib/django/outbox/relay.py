@@ -231,7 +231,7 @@ class AtMostOnceSubmit:
         try:
             return insert.store(self._ledger, [self._item], guard=self._with_receipt)[0]
         except _AlreadyStored as found:
-            return self._ledger.payloads.fill(found.args[0].tasks[-1])
+            return self._ledger.fill(found.args[0].tasks[-1])
         except _UnknownIfAlreadyStored:
             return None
 
