@@ -290,6 +290,8 @@ class Worker(HookDecorators):
                 if not self._stop.is_set() and self._is_running():
                     return
                 earlier.wait()
+            if not self._run_lock.locked():  # a stop that no run has used was for an earlier one
+                self._stop.clear()
             self._background = Background(self.run, self.stop)
             self._background.start(partial(self._is_running, other_than=self._run))
 

@@ -28,7 +28,9 @@ def test_it_starts_once_and_again_after_a_stop(worker):
     worker.on_shutdown(lambda: events.append("down"))
     handler = signal.getsignal(signal.SIGTERM)
 
+    worker.stop()
     worker.start()
+    assert len(worker.queue.workers()) == 1
     worker.start()
     assert len(worker.queue.workers()) == 1
     worker.stop()

@@ -140,8 +140,10 @@ class Pool:
         """Return whether handlers should give up their tasks."""
         if not self._dispatcher.is_closed:  # this worker would claim them again
             return False
-        # A run reaches `max_tasks` as its last task starts, which might then never get anywhere.
-        return self.must_stop() or not self.is_at_max_tasks
+        if self.must_stop() or not self.is_at_max_tasks:
+            return True
+        # A run reaches `max_tasks` as its last task starts, which needs time to get anywhere.
+        return self._threads.grace_seconds_left() < self._settings.grace.total_seconds() / 4
 
     def _is_paused(self, kind: str) -> bool:
         if not self._heartbeat.control.paused:
