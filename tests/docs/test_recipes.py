@@ -1,0 +1,236 @@
+"""Each recipe, taken word for word and without the others, does what it promises."""
+
+import re
+import socket
+import threading
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from types import SimpleNamespace
+
+import pytest
+
+from buquet import PermanentError, Queue, RetryPolicy, Worker
+from buquet.store import MemoryStore
+from buquet.store.prices import price_of
+from buquet.testing import FakeClock, FaultyStore
+from tests.docs.reading import ROOT, blocks_in
+from tests.support.helpers import wait_until
+
+PAGE = (ROOT / "docs/recipes.md").read_text("utf-8")
+OPENING, *RECIPES = PAGE.split("\n## ")
+
+
+@pytest.fixture
+def follow(tmp_path, monkeypatch):
+    """Run the recipe with a given title on SQLite, and return its names."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("BUQUET_URL", "sqlite:///queue.db")
+    monkeypatch.setenv("no_proxy", "127.0.0.1")
+    names = {"__name__": "recipe"}
+
+    def run(title, **replaced):
+        (recipe,) = [text for text in RECIPES if text.startswith(title)]
+        exec("\n".join(blocks_in(recipe, "python")), names)
+        names.update(replaced)
+        return SimpleNamespace(**names)
+
+    exec("\n".join(blocks_in(OPENING, "python")), names)
+    with names["queue"]:
+        yield run
+
+
+@pytest.fixture
+def server():
+    """A listening socket, on which the test itself responds."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.settimeout(30)
+        yield listener
+
+
+@contextmanager
+def running(worker):
+    with ThreadPoolExecutor(1) as pool:
+        run = pool.submit(worker.run)
+        try:
+            yield
+        finally:
+            worker.stop()
+        run.result()
+
+
+def test_a_user_sees_own_tasks_that_are_unfinished_or_recent(follow):
+    clock = FakeClock()
+    queue = Queue(MemoryStore(clock))
+    recipe = follow("A user's own tasks", queue=queue)
+    recipe.tasks.bind(queue)
+    export = recipe.export_orders.using(headers={"user": "7"})
+    export.submit("old")
+    export.using(delay=86400).submit("waiting")
+    Worker(queue, recipe.tasks).run(burst=True)
+    clock.advance(hours=2)
+    export.submit("recent")
+    export.using(headers={"user": "77"}).submit("another's")
+    Worker(queue, recipe.tasks).run(burst=True)
+
+    found = [(task.input["year"], task.status) for task in recipe.tasks_of(7)]
+
+    assert found == [("recent", "completed"), ("waiting", "pending")]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("row", range(3))
+def test_a_list_of_own_tasks_costs_what_the_table_says(follow, row):
+    line = re.findall(r"^\| \d.*", PAGE, re.MULTILINE)[row]
+    *counts, dollars = re.findall(r"[\d.]+", line.replace(",", ""))
+    ended, recent, lists, gets = map(int, counts)
+    clock = FakeClock()
+    store = FaultyStore(MemoryStore(clock))
+    queue = Queue(store)
+    worker = Worker(queue)
+    worker.task("export")(lambda _: None)
+    for count in (ended - recent, recent):
+        clock.advance(hours=2)
+        for _ in range(count):
+            queue.submit("export")
+        worker.drain()
+    for _ in range(10):
+        queue.submit("export", headers={"user": "7"})
+    recipe = follow("A user's own tasks", queue=Queue(store))
+    store.calls.clear()
+
+    assert len(recipe.tasks_of(7)) == 10
+
+    requests = Counter(call.op for call in store.calls)
+    assert requests == {"list": lists, "get": gets}
+    assert f"{1000 * price_of(requests):.2f}" == dollars
+
+
+def test_a_group_is_counted_and_cancelled_while_it_runs(follow):
+    recipe = follow("Progress and cancel of a group")
+    other = recipe.send_newsletter.using(headers={"group": "june"}).submit("ann@example.org")
+    passes = threading.Semaphore(20)
+
+    @recipe.tasks.middleware
+    def hold_all_but_the_first(context):
+        if context.task.id != other.id and not passes.acquire(blocking=False):
+            wait_until(context.is_cancellation_requested)
+            context.raise_if_cancelled()
+        yield
+
+    with running(recipe.worker):
+        wait_until(lambda: recipe.count_group("may", recipe.began_at)["completed"] == 20)
+        recipe.cancel_group("may")
+        recipe.queue.wait([task.id for task in (other, *recipe.letters)], timeout=30)
+
+    assert recipe.count_group("may", recipe.began_at) == {"completed": 20, "cancelled": 230}
+    assert recipe.queue.get(other.id).status == "completed"
+
+
+def test_tasks_that_run_together_each_get_their_own_log_lines(follow, request):
+    recipe = follow("A task's log lines")
+    request.addfinalizer(recipe.logger.handlers.clear)
+    together = threading.Barrier(2)
+
+    @recipe.tasks.task("greet", max_retries=1, retry_policy=RetryPolicy(0.01))
+    def greet(name):
+        together.wait(30)
+        recipe.logger.getChild("mail").info("Hello %s", name)
+        raise ConnectionError
+
+    ids = {name: greet.submit(name).id for name in ("Ann", "Zoë")}
+    with running(recipe.worker):
+        recipe.logger.info("outside a task")
+        recipe.queue.wait(ids.values(), timeout=30)
+
+    logs = {path.stem: path.read_text("utf-8") for path in recipe.LOGS.iterdir()}
+    assert logs == {
+        ids[name]: f"attempt 1: Hello {name}\nattempt 2: Hello {name}\n" for name in ids
+    }
+
+
+def test_a_tenant_passes_the_backlog_of_another(follow):
+    recipe = follow("Fairness between tenants")
+    recipe.render_invoice.submit_many({"tenant_id": 1, "number": number} for number in range(1000))
+    started = []
+    has_passed = threading.Event()
+
+    @recipe.tasks.middleware
+    def hold_the_backlog(context):
+        started.append(context.task.input["tenant_id"])
+        if context.task.input["tenant_id"] == 1:
+            has_passed.wait(60)
+        yield
+
+    with running(recipe.worker):
+        wait_until(lambda: len(started) >= 2)
+        recipe.queue.wait(recipe.render_invoice.submit(2, 0).id, timeout=30)
+        assert started == [1, 1, 2]
+        has_passed.set()
+
+
+def test_a_coroutine_is_cancelled_cleans_up_and_is_retried(follow, server):
+    recipe = follow("A coroutine with a timeout")
+    check = recipe.check_server.using(max_retries=1, retry_policy=RetryPolicy(0.01))
+
+    with running(recipe.worker):
+        answered = check.submit(*server.getsockname())
+        with server.accept()[0] as connection:
+            connection.sendall(b"ready\n")
+        assert recipe.queue.wait(answered.id, timeout=30).result() == "ready\n"
+
+        ignored = check.submit(*server.getsockname(), seconds=0.2)
+        with server.accept()[0] as connection:
+            assert connection.recv(1) == b""  # closed by the coroutine
+        ignored = recipe.queue.wait(ignored.id, timeout=30)
+
+    assert (ignored.status, ignored.attempt) == ("failed", 2)
+    assert ignored.last_error.startswith("TimeoutError")
+
+
+def test_retries_wait_as_listed(follow):
+    recipe = follow("Your own waits between retries")
+    waits = {}
+
+    @recipe.tasks.on_retry
+    def skip_the_wait(task):
+        waits[task.attempt] = round((task.available_at - task.updated_at).total_seconds())
+        recipe.queue.run_now(task.id)
+
+    with socket.socket() as refusing, running(recipe.worker):
+        refusing.bind(("127.0.0.1", 0))
+        task = recipe.call_webhook.submit(f"http://127.0.0.1:{refusing.getsockname()[1]}", "paid")
+        task = recipe.queue.wait(task.id, timeout=30)
+
+    assert waits == recipe.WAITS
+    assert task.status == "failed"
+    assert "Connection refused" in task.last_error
+
+
+@pytest.mark.parametrize("response", [b"HTTP/1.0 200 OK\r\n\r\n", b""], ids=["up", "down"])
+def test_a_monitor_hears_only_of_completed_runs(follow, server, monkeypatch, response):
+    recipe = follow("A cron monitor")
+    monkeypatch.setenv("MONITOR_URL", f"http://127.0.0.1:{server.getsockname()[1]}/nightly")
+    recipe.worker.task("other")(lambda _: None)
+    recipe.worker.declare_schedules()
+    recipe.queue.schedules.disable("nightly_export")  # the test may run at three
+    failing = recipe.queue.schedules.trigger("nightly_export")
+    completing = recipe.queue.schedules.trigger("nightly_export")
+    other = recipe.queue.submit("other")
+
+    @recipe.tasks.middleware
+    def fail_one_run(context):
+        if context.task.id == failing.id:
+            raise PermanentError
+        yield
+
+    with running(recipe.worker):
+        with server.accept()[0] as connection:
+            assert connection.recv(4096).startswith(b"GET /nightly ")
+            connection.sendall(response)
+        ended = recipe.queue.wait([failing.id, completing.id, other.id], timeout=30)
+
+    assert [task.status for task in ended] == ["failed", "completed", "completed"]
+    server.settimeout(0)
+    with pytest.raises(BlockingIOError):
+        server.accept()
