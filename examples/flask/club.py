@@ -1,17 +1,30 @@
 import mailbox
+import secrets
 import time
 from collections import Counter
 from datetime import datetime, timedelta
 from email.message import EmailMessage
 
-from flask import Flask, abort, current_app, flash, redirect, render_template, request, url_for
+from flask import (
+    Blueprint,
+    Flask,
+    abort,
+    current_app,
+    flash,
+    redirect,
+    render_template,
+    request,
+    session,
+    url_for,
+)
 from flask_sqlalchemy import SQLAlchemy
 
-from buquet import Limit, TaskNotFound
+from buquet import CannotCancel, Limit, TaskNotFound
 from buquet.contrib.flask import Buquet
 
 buquet = Buquet()
 db = SQLAlchemy()
+site = Blueprint("site", __name__)
 
 MAIL_SERVER = Limit("mail server", concurrency=2)  # across all workers
 
@@ -39,6 +52,7 @@ def report(context):
     providers = Counter()
     emails = members()
     for number, email in enumerate(emails, start=1):
+        context.raise_if_cancelled()
         providers[email.partition("@")[2]] += 1
         context.report_progress(number / len(emails), f"{number} of {len(emails)} members")
         time.sleep(1)  # noqa: TID251 -- stands for slow work, so that you can watch the bar
@@ -74,46 +88,116 @@ def create_app():
     app.config["SQLALCHEMY_DATABASE_URI"] = "sqlite:///club.db"
     buquet.init_app(app)
     db.init_app(app)
+    app.register_blueprint(site)
     with app.app_context():
         db.create_all()
         db.engine.dispose()  # a server may fork now, and its processes must not share connections
-
-    @app.get("/")
-    def index():
-        return render_template("index.html")
-
-    @app.post("/")
-    def sign_up():
-        email = request.form["email"]
-        db.session.merge(Member(email=email))
-        buquet.submit_on_commit(welcome.prepare(email))  # so there is no mail without a member
-        db.session.commit()
-        flash("Welcome! A mail is on its way.")
-        return redirect(url_for("index"))
-
-    @app.post("/meeting")
-    def announce():
-        begins_at = datetime.fromisoformat(request.form["begins_at"]).astimezone()
-        # An hour before. If no worker is there until it begins, the members get no mail at all.
-        reminder = remind.using(schedule_at=begins_at - timedelta(hours=1), expires_at=begins_at)
-        reminder.submit(request.form["title"])
-        flash("All members will be reminded.")
-        return redirect(url_for("index"))
-
-    @app.post("/report")
-    def start_report():
-        return redirect(url_for("show_report", task_id=report.submit().id))
-
-    @app.get("/report/<task_id>")
-    def show_report(task_id):
-        try:
-            task = buquet.queue.get(task_id)
-        except TaskNotFound:
-            abort(404)
-        progress = buquet.queue.progress(task_id)
-        return render_template("report.html", task=task, progress=progress)
-
     return app
+
+
+@site.before_request
+def check_csrf_token():
+    """Refuse the forms of other sites. Flask-WTF's `CSRFProtect` would do this too."""
+    expected = session.setdefault("csrf_token", secrets.token_hex())
+    given = request.form.get("csrf_token", "")
+    if request.method == "POST" and not secrets.compare_digest(given.encode(), expected.encode()):
+        abort(403)
+
+
+@site.get("/")
+def index():
+    return render_template("index.html")
+
+
+@site.post("/")
+def sign_up():
+    email = request.form["email"]
+    db.session.merge(Member(email=email))
+    mail = welcome.using(headers=own_headers(f"Welcome {email}"))
+    buquet.submit_on_commit(mail.prepare(email))  # so there is no mail without a member
+    db.session.commit()
+    flash("Welcome! A mail is on its way.")
+    return redirect(url_for(".index"))
+
+
+@site.post("/meeting")
+def announce():
+    title = request.form["title"]
+    begins_at = datetime.fromisoformat(request.form["begins_at"]).astimezone()
+    # An hour before. If no worker is there until it begins, the members get no mail at all.
+    reminder = remind.using(schedule_at=begins_at - timedelta(hours=1), expires_at=begins_at)
+    reminder.using(headers=own_headers(f"Reminder of {title}")).submit(title)
+    flash("All members will be reminded.")
+    return redirect(url_for(".index"))
+
+
+@site.post("/report")
+def start_report():
+    task = report.using(headers=own_headers("Members by provider")).submit()
+    return redirect(url_for(".show_report", task_id=task.id))
+
+
+@site.get("/report/<task_id>")
+def show_report(task_id):
+    task = own_task_or_404(task_id)
+    return render_template("report.html", task=task, progress=buquet.queue.progress(task.id))
+
+
+@site.get("/tasks")
+def show_tasks():
+    rows = []
+    for task in own_tasks():
+        progress = buquet.queue.progress(task.id) if task.status == "running" else None
+        rows.append((task, progress))
+    return render_template("tasks.html", rows=rows)
+
+
+@site.post("/tasks/<task_id>/cancel")
+def cancel(task_id):
+    task = own_task_or_404(task_id)
+    try:
+        buquet.queue.cancel(task.id, by="its visitor")
+    except CannotCancel:
+        flash("That task has already ended.")
+    return redirect(url_for(".show_tasks"))
+
+
+# --- a visitor's own tasks: their headers say whose they are, so the site needs no table for them
+
+
+def visitor_id():
+    """A site with logins would return its user's id, as a string."""
+    return session.setdefault("visitor", secrets.token_hex(16))
+
+
+def own_headers(label):
+    return {"visitor": visitor_id(), "label": label[:200]}
+
+
+def own_tasks():
+    """Return the visitor's unfinished tasks, and those that have ended in the last hour."""
+    queue = buquet.queue
+    own = {"visitor": visitor_id()}
+    since = queue.now() - timedelta(hours=1)
+    unfinished = queue.list(["pending", "running"], with_headers=own)
+    ended = queue.list(
+        ["completed", "failed", "cancelled", "expired"], with_headers=own, since=since
+    )
+    by_id = {task.id: task for task in [*unfinished, *ended]}  # a task may end between the lists
+    return sorted(by_id.values(), key=lambda task: task.created_at, reverse=True)
+
+
+def own_task_or_404(task_id):
+    try:
+        task = buquet.queue.get(task_id)
+    except TaskNotFound:
+        abort(404)
+    if task.headers.get("visitor") != visitor_id():
+        abort(404)
+    return task
+
+
+# --- members and mail
 
 
 def members():

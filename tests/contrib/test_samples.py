@@ -8,19 +8,21 @@ import shutil
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import timedelta
 from http.cookiejar import CookieJar
 from pathlib import Path
+from urllib.error import HTTPError
 from urllib.parse import urlencode
 from urllib.request import HTTPCookieProcessor, build_opener
 
 import pytest
 
-from buquet import Task, connect
+from buquet import Queue, Task, connect
 from tests.docs.reading import ROOT, blocks
 from tests.support.chromium import chromium
+from tests.support.helpers import wait_until
 from tests.support.s3_servers import S3Server
 
 INSTALLS = ("python3 -m venv", ". .venv", "pip install")
@@ -75,6 +77,43 @@ class Visitor:
             return landed.removeprefix(self.url)
 
 
+def refusal(send: Callable[..., str], path: str, **fields: str) -> int:
+    """Return the status with which a site refuses a request."""
+    with pytest.raises(HTTPError) as raised:
+        send(path, **fields)
+    with raised.value as response:
+        return response.code
+
+
+def check_that_only_its_visitor_sees_and_cancels_a_task(visitor: Visitor, queue: Queue) -> None:
+    begins_at = f"{queue.now() + timedelta(days=7):%Y-%m-%dT%H:%M}"
+    visitor.post("/meeting", title="<b>Tea</b>", begins_at=begins_at)
+    (reminder,) = queue.list("pending", "*remind")
+    cancel = f"/tasks/{reminder.id}/cancel"
+    report = next(queue.list(task_type="report"))
+    stranger = Visitor(visitor.url)
+
+    assert "You have no recent tasks." in stranger.see("/tasks")
+    assert refusal(stranger.see, f"/report/{report.id}") == 404
+    assert refusal(stranger.post, cancel) == 404
+    assert refusal(visitor.post, "/tasks/nonsense/cancel") == 404
+    assert refusal(visitor.see, cancel) == 405
+    for token in ("", "é"):
+        assert refusal(visitor.post, cancel, csrf_token=token, csrfmiddlewaretoken=token) == 403
+    assert queue.get(reminder.id).status == "pending"
+    assert re.findall('action="(.*)"', visitor.see("/tasks")) == [cancel]
+
+    assert visitor.post(cancel) == "/tasks"
+    assert visitor.post(f"/tasks/{report.id}/cancel") == "/tasks"  # too late
+    assert re.findall(r"<td>(.+)</td>\s*<td>(\w+)</td>", visitor.see("/tasks")) == [
+        ("Reminder of &lt;b&gt;Tea&lt;/b&gt;", "cancelled"),
+        ("Reminder of Go", "expired"),
+        ("Reminder of Chess", "completed"),
+        ("Members by provider", "completed"),
+        ("Welcome ann@example.org", "completed"),
+    ]
+
+
 @contextmanager
 def visiting(site: Path) -> Iterator[Visitor]:
     """Start a site's server, and then its worker. Only one of them may create the tables."""
@@ -119,6 +158,8 @@ def test_the_workers_of_a_site_do_all_that_its_page_says(name: str, tmp_path: Pa
         assert announce("Chess", timedelta(minutes=30)).status == "completed"
         assert announce("Go", -timedelta(minutes=30)).status == "expired"
 
+        check_that_only_its_visitor_sees_and_cancels_a_task(visitor, queue)
+
         queue.schedules.trigger("nightly")
         assert done("nightly").status == "completed"
         assert done("tell_board").status == "completed"
@@ -131,11 +172,14 @@ def test_the_workers_of_a_site_do_all_that_its_page_says(name: str, tmp_path: Pa
 
 @pytest.mark.long
 @pytest.mark.parametrize(("name", "tasks"), [("django", "club/tasks.py"), ("flask", "club.py")])
-def test_a_site_shows_a_progress_bar_in_chromium(name: str, tasks: str, tmp_path: Path) -> None:
+def test_a_site_shows_progress_and_cancels_in_chromium(
+    name: str, tasks: str, tmp_path: Path
+) -> None:
     site = tmp_path / name
     shutil.copytree(ROOT / "examples" / name, site, ignore=shutil.ignore_patterns("*.db*"))
     # Each step lasts until the browser has seen it.
-    gate = "while not os.path.exists(f'seen{number}'): time.sleep(0.02)"
+    is_over = "os.path.exists(f'seen{number}') or context.is_cancellation_requested()"
+    gate = f"while not ({is_over}): time.sleep(0.02)"
     (site / tasks).write_text(
         "import os\n" + (site / tasks).read_text().replace("time.sleep(1)", gate)
     )
@@ -143,11 +187,26 @@ def test_a_site_shows_a_progress_bar_in_chromium(name: str, tasks: str, tmp_path
     with chromium() as window, visiting(site) as visitor:
         for member in ("ann", "bob"):
             visitor.post("/", email=f"{member}@example.org")
-        window.open(visitor.url + visitor.post("/report"))
+        window.open(visitor.url)
+        window.click("Make a report")
         for step in (1, 2):
             window.wait_until(f"document.querySelector('progress')?.position == {step / 2}")
             (site / f"seen{step}").touch()
         window.wait_until("document.body?.innerText.includes('example.org: 2')")
+
+        def tasks_page() -> str:
+            window.open(f"{visitor.url}/tasks")
+            return window.text
+
+        (site / "seen1").unlink()
+        window.click("Back")
+        window.click("Make a report")
+        wait_until(lambda: "running 1 of 2 members" in tasks_page())
+        assert window.run("return document.querySelector('progress').position") == 0.5
+        window.click("Cancel")
+        wait_until(lambda: "Members by provider cancelled" in tasks_page())
+        window.click("See the report")
+        assert "example.org: 2" in window.text
 
 
 SUBMIT = """

@@ -36,6 +36,7 @@ def report(context):
     members = Member.objects.all()
     providers = Counter()
     for number, member in enumerate(members, start=1):
+        context.raise_if_cancelled()
         providers[member.email.partition("@")[2]] += 1
         context.report_progress(number / len(members), f"{number} of {len(members)} members")
         time.sleep(1)  # noqa: TID251 -- stands for slow work, so that you can watch the bar

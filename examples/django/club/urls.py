@@ -9,6 +9,8 @@ urlpatterns = [
     path("meeting", views.announce, name="announce"),
     path("report", views.start_report, name="start-report"),
     path("report/<task_id>", views.show_report, name="report"),
+    path("tasks", views.show_tasks, name="tasks"),
+    path("tasks/<task_id>/cancel", views.cancel, name="cancel"),
     path("admin/", admin.site.urls),
     *staticfiles_urlpatterns(),
 ]

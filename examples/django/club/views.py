@@ -3,20 +3,20 @@ from datetime import timedelta
 from django import forms
 from django.contrib import messages
 from django.db import transaction
-from django.http import Http404
 from django.shortcuts import redirect, render
 from django.views.decorators.http import require_POST
 
-from buquet import TaskNotFound
+from buquet import CannotCancel
 from buquet.contrib.django import get_queue, submit_on_commit
 from club.models import Member
 from club.tasks import remind, report, welcome
+from club.visitors import own_headers, own_task_or_404, own_tasks
 
 SignUp = forms.modelform_factory(Member, fields=["email"])
 
 
 class Meeting(forms.Form):
-    title = forms.CharField()
+    title = forms.CharField(max_length=200)
     begins_at = forms.DateTimeField(
         label="Begins at (UTC)", widget=forms.DateTimeInput({"type": "datetime-local"})
     )
@@ -27,7 +27,8 @@ def index(request):
     if sign_up.is_valid():
         with transaction.atomic():
             member = sign_up.save()
-            submit_on_commit(welcome.prepare(member.id))  # no mail if this is rolled back
+            mail = welcome.using(headers=own_headers(request, f"Welcome {member.email}"))
+            submit_on_commit(mail.prepare(member.id))  # no mail if this is rolled back
         messages.success(request, "Welcome! A mail is on its way.")
         return redirect("index")
     return render(request, "index.html", {"sign_up": sign_up, "meeting": Meeting()})
@@ -38,23 +39,39 @@ def announce(request):
     meeting = Meeting(request.POST)
     if not meeting.is_valid():
         return render(request, "index.html", {"sign_up": SignUp(), "meeting": meeting})
+    title = meeting.cleaned_data["title"]
     begins_at = meeting.cleaned_data["begins_at"]
     # An hour before. If no worker is there until it begins, the members get no mail at all.
     reminder = remind.using(run_after=begins_at - timedelta(hours=1), expires_at=begins_at)
-    reminder.enqueue(meeting.cleaned_data["title"])
+    reminder.using(headers=own_headers(request, f"Reminder of {title}")).enqueue(title)
     messages.success(request, "All members will be reminded.")
     return redirect("index")
 
 
 @require_POST
 def start_report(request):
-    return redirect("report", report.submit().id)
+    task = report.using(headers=own_headers(request, "Members by provider")).submit()
+    return redirect("report", task.id)
 
 
 def show_report(request, task_id):
-    queue = get_queue()
+    task = own_task_or_404(request, task_id)
+    return render(request, "report.html", {"task": task, "progress": get_queue().progress(task.id)})
+
+
+def show_tasks(request):
+    rows = []
+    for task in own_tasks(request):
+        progress = get_queue().progress(task.id) if task.status == "running" else None
+        rows.append((task, progress))
+    return render(request, "tasks.html", {"rows": rows})
+
+
+@require_POST
+def cancel(request, task_id):
+    task = own_task_or_404(request, task_id)
     try:
-        task = queue.get(task_id)
-    except TaskNotFound as error:
-        raise Http404 from error
-    return render(request, "report.html", {"task": task, "progress": queue.progress(task_id)})
+        get_queue().cancel(task.id, by="its visitor")
+    except CannotCancel:
+        messages.warning(request, "That task has already ended.")
+    return redirect("tasks")
