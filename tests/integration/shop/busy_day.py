@@ -1,0 +1,91 @@
+"""The tasks of one busy day. Handlers and hooks keep a log, which owes nothing to the store.
+
+Work is slow until the file `evening` exists, so that the backlog lasts however long the day takes.
+"""
+
+import json
+import os
+import threading
+from pathlib import Path
+
+from prometheus_client import REGISTRY, write_to_textfile
+
+from buquet import PermanentError, Registry, Worker, connect
+
+WORKER = os.environ["WORKER"]
+
+tasks = Registry()
+worker = Worker(connect(), tasks, lease=10, poll_max=2, sweep_interval=2)
+
+
+def note(event, task, **details):
+    line = {"worker": WORKER, "event": event, "id": task.id, "name": task.name, **details}
+    with Path("log").open("a") as log:
+        log.write(json.dumps(line) + "\n")
+
+
+def work_for(seconds):
+    if not Path("evening").exists():
+        threading.Event().wait(seconds)
+
+
+@tasks.middleware
+def note_attempt(context):
+    task = context.task
+    note("began", task, input=task.input)
+    try:
+        yield
+    except PermanentError:
+        note("failed", task)
+        raise
+    except ConnectionError:
+        note("retried", task)
+        raise
+    note("completed", task)
+
+
+@tasks.task("letter")
+def send_letter(reader, context):
+    work_for(1)
+    if reader % 25 == 3:
+        raise PermanentError("no such mailbox")
+    if reader % 25 == 4 and context.attempt == 1:
+        raise ConnectionError("try again")
+
+
+@tasks.task("code", forget_output=True)
+def send_code(code, hangs_on=None):
+    if hangs_on == WORKER:
+        threading.Event().wait()
+    return code
+
+
+@tasks.task("import", timeout_seconds=3600)
+def import_rows(count, context):
+    last = context.task.last_progress
+    for row in range(last.data if last else 0, count):
+        context.raise_if_stopping()
+        work_for(0.1)
+        note("row", context.task, row=row)
+        context.report_progress((row + 1) / count, data=row + 1)
+
+
+@tasks.periodic(every=5, priority=1, catch_up="all")
+@tasks.task("tick")
+def tick(): ...
+
+
+@tasks.task("offer")
+def send_offer(): ...
+
+
+tasks.on_success(lambda task: note("hook completed", task, input=task.input))
+tasks.on_failed(lambda task: note("hook failed", task))
+tasks.on_retry(lambda task: note("hook retried", task))
+tasks.on_expired(lambda task: note("hook expired", task))
+
+
+@tasks.on_shutdown
+def save_metrics():
+    """No scrape could be sure to come after a worker's last task."""
+    write_to_textfile(f"{WORKER}.prom", REGISTRY)
