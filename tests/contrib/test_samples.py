@@ -184,7 +184,8 @@ def test_a_site_shows_progress_and_cancels_in_chromium(
         "import os\n" + (site / tasks).read_text().replace("time.sleep(1)", gate)
     )
 
-    with chromium() as window, visiting(site) as visitor:
+    # The browser ends first, since gunicorn would wait for its idle connections.
+    with visiting(site) as visitor, chromium() as window:
         for member in ("ann", "bob"):
             visitor.post("/", email=f"{member}@example.org")
         window.open(visitor.url)
