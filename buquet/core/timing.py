@@ -13,6 +13,12 @@ from buquet.core.records import (
     reported_queue_by_type,
 )
 
+RUN_TIME_KEY = "ran_ms"
+"""The key in `Revision.details` that holds how long the handler ran, when an attempt ends."""
+
+_MAX_RUN_TIME_MS = 10**12
+"""A longer time is damage, and might not fit in a `timedelta`."""
+
 
 def now_or_last_change(task: Task, now: datetime) -> datetime:
     """Return the later of `now` and the task's last change, whose writer's clock may be ahead."""
@@ -27,7 +33,7 @@ def is_due(task: Task, now: datetime) -> bool:
 def waited(task: Task, now: datetime) -> timedelta | None:
     """Return how long a task has waited since it was due; None if it is not due yet.
 
-    The wait lasts until the task started, or else until it ended, or else until `now`.
+    The wait lasts until a worker claimed the task, or it ended, or else until `now`.
     """
     start = max(task.available_at, task.created_at)
     end = _last_attempt_started_at(task) or task.ended_at or now
@@ -40,9 +46,23 @@ def waited(task: Task, now: datetime) -> timedelta | None:
 
 
 def ran(task: Task, now: datetime) -> timedelta | None:
-    """Return how long a task ran until its end or now; None if it has not started."""
+    """Return how long a task's latest attempt has run; None if it has not started."""
     start = _last_attempt_started_at(task)
-    return max((task.ended_at or now) - start, timedelta(0)) if start else None
+    return run_time(task, start, task.ended_at or now) if start else None
+
+
+def run_time(task: Task, claimed_at: datetime, end: datetime) -> timedelta:
+    """Return the handler's own time in the latest attempt, or else the time from claim to `end`.
+
+    No time is stored while the attempt runs, if its worker was lost, or by versions up to 0.5.
+    """
+    for revision in reversed(task.history):
+        if revision.event == "claimed":
+            break
+        milliseconds = revision.details.get(RUN_TIME_KEY)
+        if isinstance(milliseconds, int) and 0 <= milliseconds <= _MAX_RUN_TIME_MS:
+            return timedelta(milliseconds=milliseconds)
+    return max(end - claimed_at, timedelta(0))
 
 
 def _last_attempt_started_at(task: Task) -> datetime | None:

@@ -22,6 +22,7 @@ from buquet.core.commit import Commit
 from buquet.core.index import entry_of
 from buquet.core.model import Batch, Revision, Task
 from buquet.core.records import WorkerRecord
+from buquet.core.timing import run_time
 
 _Metric = TypeVar("_Metric", bound=MetricWrapperBase)
 _Activity = Literal["start", "heartbeat", "poll", "sweep"]
@@ -93,7 +94,7 @@ _TTL = _Histogram(
 )
 _DURATION = _Histogram(
     "buquet_task_duration_seconds",
-    "Time from claim to end of the attempt that ended the task.",
+    "The handler's time in the attempt that ended the task.",
     ["task_type"],
     buckets=_DURATION_BUCKETS,
 )
@@ -105,7 +106,7 @@ _FUNCTION_EVENTS = _Counter(
 )
 _FUNCTION_DURATION = _Histogram(
     "buquet_function_duration_seconds",
-    "Time from claim to end of the attempt that ended the task, for each Django function.",
+    "The handler's time in the attempt that ended the task, for each Django function.",
     ["task_type", "function"],
     buckets=_DURATION_BUCKETS,
 )
@@ -165,7 +166,7 @@ def _count_revision(task: Task, revision: Revision) -> None:
         ttl = max(task.expires_at - task.available_at, timedelta(0))
         _TTL.labels(task_type).observe(ttl.total_seconds())
     if revision.event in ("completed", "failed") and task.started_at is not None:
-        seconds = (revision.at - task.started_at).total_seconds()
+        seconds = run_time(task, task.started_at, revision.at).total_seconds()
         _series_for_type(_DURATION, task_type).observe(seconds)
         if name != task_type:
             _FUNCTION_DURATION.labels(task_type, name).observe(seconds)

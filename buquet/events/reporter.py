@@ -17,6 +17,7 @@ from buquet.core.calls import without_queue
 from buquet.core.commit import AttemptError, Commit
 from buquet.core.model import Revision, Task, changed, expiry_error
 from buquet.core.times import format_duration
+from buquet.core.timing import run_time
 from buquet.errors import HandlerOutdated
 from buquet.events.hooks import Call, HookCall, HookRunner
 from buquet.handlers.handler import Handler
@@ -157,7 +158,7 @@ class Reporter:
         if event == "expired":
             return log(_queue_log, logging.INFO, task, "expired: %s", expiry_error(task).reason)
         if revision.by == task.worker_id and task.started_at:
-            seconds = (revision.at - task.started_at).total_seconds()
+            seconds = run_time(task, task.started_at, revision.at).total_seconds()
             return log(_worker_log, logging.INFO, task, "%s after %.3f s.", event, seconds)
         if event == "failed":  # with its worker, so the duration is unknown
             return log(_worker_log, logging.ERROR, task, "failed permanently: %s", task.last_error)

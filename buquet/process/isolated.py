@@ -179,9 +179,10 @@ class _AttemptServer:
                 self._is_interruptible = False
         except BaseException as error:  # noqa: BLE001 -- SystemExit is the handler's failure too
             exit_if_forked(self._pid, error)
-            return AttemptResultMessage(failure=PickledError.of(error, handler))
+            failure = PickledError.of(error, handler)
+            return AttemptResultMessage(failure=failure, ran_seconds=claim.ran_seconds)
         exit_if_forked(self._pid)
-        return AttemptResultMessage(output)
+        return AttemptResultMessage(output, ran_seconds=claim.ran_seconds)
 
     def _interrupt(self, *_: object) -> None:
         claim = self._claim

@@ -79,4 +79,7 @@ def test_progress_outlasts_the_changes_of_0_5_only_where_it_still_applies(tmp_pa
 
 
 def test_attempts_make_the_requests_of_0_5_and_silent_ones_store_its_bytes():
-    assert json.loads(run(ROOT, COSTS)) == json.loads(run(released_package("85f78b7e"), COSTS))
+    *requests, body = json.loads(run(ROOT, COSTS))
+    without_run_times = body.replace(',"ran_ms":0', "")
+
+    assert [*requests, without_run_times] == json.loads(run(released_package("85f78b7e"), COSTS))

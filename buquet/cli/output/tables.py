@@ -16,9 +16,11 @@ from rich.text import Text
 
 from buquet.cli.output import show
 from buquet.client.query.tree import Node
+from buquet.core import timing
 from buquet.core.model import Revision, Task, TaskStatus
 from buquet.core.records import Progress
 from buquet.core.texts import absolute, clean, payload, relative, when
+from buquet.core.times import format_duration
 
 if TYPE_CHECKING:
     from rich.console import Console, ConsoleOptions, RenderResult
@@ -66,6 +68,7 @@ def _short_fields(
     times = {name: getattr(task, name) for name in _TIME_FIELDS}
     if task.available_at == task.created_at:
         del times["available_at"]
+    ran = timing.ran(task, now)
     return {
         "id": task.id,
         "status": show.status(task.status),
@@ -75,6 +78,7 @@ def _short_fields(
         "name": task.name if task.name != task.declared_type else None,
         "queue_name": task.queue_name,
         **{name: when(moment, now) for name, moment in times.items() if moment},
+        "ran": None if ran is None else format_duration(ran),
         "attempt": f"{task.attempt} of {task.max_retries + 1}",
         "priority": task.priority,
         "timeout_seconds": task.timeout_seconds,
@@ -138,7 +142,9 @@ def show_history(task: Task, now: datetime) -> None:
 def _show_revision(revision: Revision, now: datetime) -> None:
     details = [] if revision.event == revision.status else [clean(revision.event)]
     details += [
-        f"{clean(name)}: {format_value(value, now)}" for name, value in revision.details.items()
+        f"{clean(name)}: {format_value(value, now)}"
+        for name, value in revision.details.items()
+        if name != timing.RUN_TIME_KEY  # `status` shows it, and scripts match these lines
     ]
     line = Text.assemble(f"Version {revision.version}: ", show.status(revision.status))
     if details:

@@ -13,6 +13,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Mapping, Sequence
 from functools import partial
+from operator import attrgetter
 
 from attrs import define
 
@@ -226,11 +227,13 @@ def with_outcomes(
         if outcome is not None and outcome.claim.holds(task):
             if outcome.claim.progress:  # saves most tasks a call
                 task = transitions.with_progress(task, outcome.claim.progress)
-            return outcome.transition(task, facts)
+            task = outcome.transition(task, facts)
+            seconds = outcome.claim.ran_seconds
+            return task if seconds is None else transitions.with_run_time(task, seconds)
         is_unknown_claim = task.worker_id == facts.by and task.lease_id != lease_ids.get(task.id)
         return transitions.release(task, facts) if is_unknown_claim and task.lease_id else task
 
-    wake = any(outcome.wake for outcome in outcomes)
+    wake = any(map(attrgetter("wake"), outcomes))
     return transitions.change_tasks(batch, facts, ended, wake=wake)
 
 
@@ -285,7 +288,7 @@ def _commit_arguments(draft: _Draft) -> tuple[Loaded, Batch, Facts, Errors]:
     held = draft.write.held
     outcomes = draft.write.outcomes
     errors = {}
-    if outcomes and any(each.error for each in outcomes):
+    if any(map(attrgetter("error"), outcomes)):
         stored = _outcomes_by_task(held.still_claimed(outcomes))
         errors = {task_id: each.error for task_id, each in stored.items() if each.error}
     return held.loaded, draft.batch, draft.facts, errors

@@ -165,10 +165,13 @@ def call_handler(
 ) -> Output:
     """Call a handler inside its middleware, and return its output as it will be stored.
 
+    The handler's own time goes to `claim.ran_seconds`.
+
     Raises:
         PermanentError: if the output can't be stored.
         BaseException: whatever the handler or the middleware raises.
     """
+    clock = queue.ledger.store.clock
 
     def stored(value: Any) -> Output | InvalidPayload:
         try:
@@ -186,7 +189,12 @@ def call_handler(
             for surround in (*middleware, *handler.hooks.middleware):
                 stack.enter_context(surround(context))
             # A copy: changes that the handler makes must not reach the store.
-            value = handler(handler.input_of(claim.task), context)
+            input = handler.input_of(claim.task)
+            begun = clock.monotonic()
+            try:
+                value = handler(input, context)
+            finally:
+                claim.ran_seconds = clock.monotonic() - begun
             output = stored(value)  # within the middleware, which may set a lazy string's language
         return stored(None) if output is None else output  # middleware may swallow an exception
 

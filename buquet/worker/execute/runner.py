@@ -113,6 +113,7 @@ class Runner:
         task = claim.task
         latest = self._queue.ledger.latest()
         if claim.cancel_requested:  # a release cancels it, and gives back the attempt
+            claim.ran_seconds = 0.0
             return Outcome(claim, transitions.release)
         if task.is_expired_at(latest):
             cause = "slow start" if child and not child.is_ready else "backlog"
@@ -139,6 +140,8 @@ class Runner:
         exit_if_forked(self._pid, problem)
         if problem is not None and is_ctrl_c(problem):
             raise problem
+        if claim.ran_seconds is None:  # its input or a middleware has failed
+            claim.ran_seconds = seconds
         if isinstance(problem, ChildKilledOnShutdown):
             return stopped(claim)
         if attempt.is_abandoned:
@@ -174,6 +177,8 @@ class Runner:
 
     def timed_out(self, claim: Claim) -> Outcome:
         """Return the outcome for a task whose attempt ran too long."""
+        if claim.ran_seconds is None and claim.started_at is not None:  # its thread is stuck
+            claim.ran_seconds = self._queue.ledger.store.clock.monotonic() - claim.started_at
         handler = self._registry.handler_of(claim.task)
         limit = times.format_seconds(_timeout_of(claim.task, handler))
         error = TimeoutError(f"it ran for longer than {limit}")

@@ -130,15 +130,18 @@ class Child:
             ChildKilledOnShutdown: if the worker's grace period ends first.
             BaseException: a copy of the handler's exception, or an error for the child's death.
         """
+        begun = _monotonic()
         try:
-            finished = self._supervise(attempt, _monotonic() + seconds)
+            finished = self._supervise(attempt, begun + seconds)
         except EOFError:
+            attempt.claim.ran_seconds = _monotonic() - begun  # without the cleanup
             if self.is_grace_over:
                 raise ChildKilledOnShutdown from None
             raise RetryableError(f"The handler's process {self._describe_exit()}.") from None
         except BaseException:
             self.kill()
             raise
+        attempt.claim.ran_seconds = finished.ran_seconds
         if self.is_grace_over:  # even if the handler caught the interrupt, and returned
             self.stop(REPLACED_CHILD_EXIT_SECONDS)
             raise ChildKilledOnShutdown

@@ -40,6 +40,7 @@ class AttemptResultMessage:
     output: Any = None
     failure: PickledError | None = None
     has_leftover_processes: bool = False
+    ran_seconds: float | None = None
 
 
 @frozen(kw_only=True)
