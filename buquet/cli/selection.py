@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import re
+import shlex
 import sys
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import redirect_stdout
@@ -20,6 +21,7 @@ from buquet.client.change.actions import Action
 from buquet.client.query.arguments import parse_input_filter
 from buquet.client.query.headers import parse_header_filter
 from buquet.client.query.selection import Filters, Selection
+from buquet.client.query.spelling import spellings_to_try
 from buquet.client.queue import Queue
 from buquet.core import texts, times
 from buquet.core.model import TaskStatus
@@ -134,7 +136,16 @@ class Selector:
         show.print_late_tasks_notice(queue.inspector.count_late(evolve(wanted, limit=None)))
         ids = list(action.ids_in_order(queue.inspector.tasks(wanted)))
         warn_about_unknown_queues(wanted)
+        if not ids:
+            self.suggest_spellings(queue)
         return ids
+
+    def suggest_spellings(self, queue: Queue) -> None:
+        """Say which spellings to try, now that these filters have matched no task."""
+        known_types = queue.inspector.queue_by_type
+        for spelling in spellings_to_try(self.task_type, self.arguments or (), known_types):
+            quoted = texts.clean(shlex.quote(spelling.text))
+            show.note(f"{spelling.reason}, try: --{spelling.filter_name} {quoted}")
 
 
 # --- named queues

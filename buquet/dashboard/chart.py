@@ -25,9 +25,12 @@ MIN_BAR_HEIGHT = 3
 """The least height of a bar's segment, so that one failure among thousands stays visible."""
 
 
-def chart(minutes: Sequence[Ended]) -> Markup:
+def chart(minutes: Sequence[Ended], *, has_stored_ends: bool) -> Markup:
     """Return a stacked bar for each minute, with totals; or a message if no task has ended."""
     most = max(sum(_counts_by_status(each)) for each in minutes)
+    if not most and has_stored_ends:
+        text = f"No tasks completed, failed or expired in the last {len(minutes)} minutes."
+        return tag.p(text, class_="empty")
     if not most:
         text = f"Workers report no tasks that ended in the last {len(minutes)} minutes."
         return tag.p(f"{text} {INCOMPLETE_DATA_NOTICE}", class_="empty")
@@ -55,7 +58,7 @@ def chart(minutes: Sequence[Ended]) -> Markup:
             tag.span(_time_label(minutes[-1])),
             class_="note",
         ),
-        tag.p(INCOMPLETE_DATA_NOTICE, class_="note"),
+        None if has_stored_ends else tag.p(INCOMPLETE_DATA_NOTICE, class_="note"),
     )
 
 

@@ -11,6 +11,7 @@ from attrs import fields_dict, frozen
 from buquet.client.query.arguments import parse_input_filter
 from buquet.client.query.headers import parse_header_filter
 from buquet.client.query.selection import Filters, Selection
+from buquet.client.query.spelling import spellings_to_try
 from buquet.core.model import Task, TaskStatus
 from buquet.core.times import earlier, parse_time_or_age
 from buquet.dashboard.page import Parameters, default_display_name
@@ -42,6 +43,14 @@ def from_parameters(values: Parameters) -> dict[str, str]:
     if "header" in found:  # it matches exactly, with any spaces
         found["header"] = values["header"][0]
     return {name: text for name, text in found.items() if text}
+
+
+def no_match_text(view: View, chosen: Mapping[str, str]) -> str:
+    """Say that no tasks match, and which spellings of the filters to try."""
+    arguments = [chosen["arg"]] if "arg" in chosen else []
+    spellings = spellings_to_try(chosen.get("type"), arguments, view.queue.inspector.queue_by_type)
+    hints = [f"{spelling.reason}, try {spelling.text} instead." for spelling in spellings]
+    return " ".join(["No tasks match.", *hints])
 
 
 @frozen(kw_only=True)

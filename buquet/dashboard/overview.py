@@ -66,7 +66,7 @@ def overview(view: View) -> Page:
         body=markup(
             _all_paused_banner(view) if is_paused else None,
             _summary_tiles(view, found),
-            chart(found.ended),
+            chart(found.ended, has_stored_ends=found.has_stored_ends),
             _queue_table(view, found) if stats.has_named_queues else None,
             _type_table(view, found),
             note(ESTIMATE_NOTE) if stats.is_estimate or stats.sampled else None,
@@ -320,7 +320,7 @@ def start_page(views: Iterable[View]) -> Page:
     rows = [_start_page_row(view) for view in views]
     body = markup(
         table("Queues", ("Queue", *START_PAGE_COLUMNS), rows, numbers=START_PAGE_COLUMNS),
-        note("Completed, failed and expired: in the last hour, as live workers report them."),
+        note("Completed, failed and expired: in the last hour; on S3, as workers report them."),
     )
     return Page(title="Queues", body=body, refresh_after=REFRESH_SECONDS)
 

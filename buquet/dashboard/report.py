@@ -6,7 +6,14 @@ from collections.abc import Mapping, Sequence
 from http import HTTPStatus
 from itertools import islice
 
-from buquet.client.query.report import STATUSES, UNIQUE_KEY_CAVEAT, Durations, TypeReport, report_on
+from buquet.client.query.report import (
+    STATUSES,
+    UNIQUE_KEY_CAVEAT,
+    Durations,
+    TypeReport,
+    report_on,
+    total_text,
+)
 from buquet.core import texts
 from buquet.dashboard import filters, tasks
 from buquet.dashboard.markup import Markup, markup, tag
@@ -61,6 +68,7 @@ def _tables(view: View, reports: Mapping[str, TypeReport], chosen: Mapping[str, 
             _durations_cell(sums.waited),
             _durations_cell(sums.ran),
             sums.deadline_text,
+            sums.retry_text,
         )
         for name, sums in reports.items()
     ]
@@ -74,18 +82,28 @@ def _tables(view: View, reports: Mapping[str, TypeReport], chosen: Mapping[str, 
         for name, sums in reports.items()
         for (error, place), count in sums.failures.most_common()
     ]
-    header = ("Type", *counted, "Wait", "Run time", "Deadlines")
+    retrying = [
+        (link(name), with_wrap_points(error), with_wrap_points(place), f"{count:,}")
+        for name, sums in reports.items()
+        for (error, place), count in sums.retrying.most_common()
+    ]
+    header = ("Type", *counted, "Wait", "Run time", "Deadlines", "Retries")
+    empty = "" if reports else filters.no_match_text(view, chosen)
+    total = total_text(reports.values())
+    lacks_tasks = any(sums.lacks_tasks for sums in reports.values())
     return markup(
-        table("Tasks by type", header, types, empty="No tasks match.", numbers=counted),
+        table("Tasks by type", header, types, empty=empty, numbers=counted),
+        tag.p(f"In total, {total}.") if total else None,
         note(
             "Times cover the last attempts of ended tasks. A task meets its deadline if it "
             "completes or fails. It misses it if it expires, or is pending past it."
         )
         if types
         else None,
-        note(UNIQUE_KEY_CAVEAT) if any(each.lacks_tasks for each in reports.values()) else None,
+        note(UNIQUE_KEY_CAVEAT) if lacks_tasks else None,
         _section("Expiries", ("Type", "Reason", "Tasks"), expiries),
         _section("Failures", ("Type", "Error", "Place", "Tasks"), failures),
+        _section("Waiting for a retry", ("Type", "Error", "Place", "Tasks"), retrying),
     )
 
 

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from datetime import datetime, timedelta
 from typing import cast
 
 from attrs import define, field, frozen
 
-from buquet.client.query import stats
+from buquet.client.query import sql, stats
 from buquet.client.query.listing import MeteredStore
 from buquet.client.query.stats import Stats
 from buquet.client.queue import Queue
@@ -28,6 +28,10 @@ is therefore cached for 20 seconds."""
 ENDED_TASKS_WINDOW_MINUTES = 60
 """How many minutes of ended tasks a snapshot covers."""
 
+RECOUNTED_MINUTES = 2
+"""How far a count of stored tasks overlaps the last one, since a commit may wait for its lock.
+Earlier minutes are not read again: a busy hour has too many tasks for each refresh."""
+
 
 @frozen
 class QueueSnapshot:
@@ -38,6 +42,8 @@ class QueueSnapshot:
     ended: tuple[Ended, ...]
     """How many tasks have ended in each minute of the last hour."""
     stats: Stats
+    has_stored_ends: bool
+    """Whether `ended` counts stored tasks, and not only those that workers report."""
 
 
 @define(eq=False)
@@ -49,6 +55,8 @@ class SnapshotCache:
     _expires_at: float = 0.0
     _records: dict[str, WorkerRecord] = field(factory=dict)
     """The worker records seen in the last hour, including workers that have stopped."""
+    _stored_ends: dict[int, Ended] = field(factory=dict)
+    """On SQLite, how many stored tasks have ended in each minute of the last snapshot."""
 
     def snapshot(self, *, after: datetime | None = None) -> QueueSnapshot:
         """Return the cached snapshot, or a new one if it is stale or was taken before `after`.
@@ -91,9 +99,24 @@ class SnapshotCache:
             ended = stats.ended_per_minute(
                 self._records.values(), now, minutes=ENDED_TASKS_WINDOW_MINUTES
             )
-            return QueueSnapshot(now, workers, ended, found), store.spent
+            if isinstance(queue.store, SqlStore):
+                ended = self._with_stored_ends(queue.store, ended)
+            return QueueSnapshot(now, workers, ended, found, bool(self._stored_ends)), store.spent
         except BuquetError as error:  # cached like a snapshot
             return error, store.spent
+
+    def _with_stored_ends(self, store: SqlStore, reported: Sequence[Ended]) -> tuple[Ended, ...]:
+        """Count the stored tasks of each minute, and keep what workers report if that is more.
+
+        The store lacks pruned tasks, and the older tasks of a unique key.
+        """
+        minutes = [ended.minute for ended in reported]
+        last_counted = max(self._stored_ends, default=0)
+        since = max(last_counted - RECOUNTED_MINUTES, minutes[0])
+        counted = {ended.minute: ended for ended in sql.count_ended_per_minute(store, since)}
+        known = self._stored_ends | counted
+        self._stored_ends = {minute: known.get(minute, Ended(minute)) for minute in minutes}
+        return tuple(map(_larger_counts, reported, self._stored_ends.values()))
 
     def _remember_workers(self, workers: Iterable[WorkerRecord], now: datetime) -> None:
         earliest = now - timedelta(minutes=ENDED_TASKS_WINDOW_MINUTES)
@@ -101,3 +124,12 @@ class SnapshotCache:
         self._records = {
             name: record for name, record in known.items() if record.heartbeat_at > earliest
         }
+
+
+def _larger_counts(reported: Ended, stored: Ended) -> Ended:
+    return Ended(
+        reported.minute,
+        max(reported.completed, stored.completed),
+        max(reported.failed, stored.failed),
+        max(reported.expired, stored.expired),
+    )

@@ -78,6 +78,7 @@ def _labelled_fields(view: View, found: Task, now: datetime) -> dict[str, object
     progress = view.queue.inspector.progress(found) or found.last_progress
     worker = found.worker_id
     queue_name = found.queue_name
+    ran = timing.ran(found, now)
     return {
         "Status": badge(found.status),
         "Why it expired": found.expiry_reason or None,
@@ -89,6 +90,7 @@ def _labelled_fields(view: View, found: Task, now: datetime) -> dict[str, object
         "Created": when(found.created_at),
         "Due": when(found.available_at),
         "Deadline": when(found.expires_at) if found.expires_at else "none",
+        "Ran": None if ran is None else format_duration(ran),
         "Attempt": f"{found.attempt} of {found.max_retries + 1}",
         "Timeout": format_seconds(found.timeout_seconds) if found.timeout_seconds else None,
         "Priority": found.priority or None,
@@ -133,13 +135,14 @@ def _action_form(view: View, found: Task, now: datetime, *, has_dependents: bool
         possible.pop("run_now", None)
     if found.is_input_forgotten:
         possible = {name: action for name, action in possible.items() if not action.reruns_tasks}
-    return view.form(
+    form = view.form(
         hidden_field("id", found.id),
         map(widgets.action_button, possible),
         deadline_field() if any(each.accepts_new_deadline for each in possible.values()) else None,
         replay_dependents_checkbox() if has_dependents and "replay" in possible else None,
         to="change",
     )
+    return markup(form, widgets.rerun_notes(possible)) if form else None
 
 
 def _error_section(found: Task) -> Markup | None:

@@ -232,7 +232,8 @@ def _task_table(
     ]
     header = ("Status", "Type", "Id", "Changed", "Waited", "Ran", "Attempt", "Deadline", "Input")
     columns = ("Select", *header) if may_change else header
-    shown = widgets.table("Tasks", columns, rows, empty="No tasks match.", order=order)
+    empty = "" if found else filters.no_match_text(view, chosen)
+    shown = widgets.table("Tasks", columns, rows, empty=empty, order=order)
     if not (found and may_change):
         return shown
     return tag.form(shown, _action_bar(chosen), method="get", action=view.link("change"))
@@ -272,7 +273,7 @@ def _details_cell(task: Task, now: datetime) -> Markup:
 def _action_bar(chosen: Mapping[str, str]) -> Markup:
     status = chosen.get("status")
     possible = [name for name, each in ACTIONS.items() if status is None or status in each.statuses]
-    return tag.div(
+    bar = tag.div(
         _which_tasks_radio_button("selected", "selected", checked=True),
         _which_tasks_radio_button("all", "all that match the filters"),
         [hidden_field(name, value) for name, value in chosen.items()],
@@ -281,6 +282,7 @@ def _action_bar(chosen: Mapping[str, str]) -> Markup:
         role="group",
         aria_label="Change tasks",
     )
+    return markup(bar, widgets.rerun_notes(possible))
 
 
 def _which_tasks_radio_button(value: str, label: str, *, checked: bool = False) -> Markup:

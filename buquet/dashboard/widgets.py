@@ -147,6 +147,12 @@ def action_button(action: str) -> Markup:
     return button(action_label(action), name="do", value=action, title=ACTIONS[action].meaning)
 
 
+def rerun_notes(actions: Iterable[str]) -> Markup:
+    """Explain those of the actions that run a task again, since their names sound alike."""
+    reruns = [action for action in actions if ACTIONS[action].reruns_tasks]
+    return markup(note(f"{action_label(action)}: {ACTIONS[action].meaning}") for action in reruns)
+
+
 def table(
     label: str,
     header: Sequence[str],

@@ -33,7 +33,7 @@ def test_each_view_says_how_many_are_late(cli: Callable[..., Any], queue: Queue)
     assert notice in listed.stderr
     assert "1 task is past" in cli("list", "-s", "expired", "--input", "ann").stderr
     assert "1 task is past" in cli("status", first.id).stderr
-    assert cli("list", "-s", "expired", "-t", "mail").stderr == "No tasks match.\n"
+    assert cli("list", "-s", "expired", "-t", "*mail").stderr == "No tasks match.\n"
     assert cli("list", "-s", "failed").stderr == "No tasks match.\n"
     assert notice in cli("resubmit", "-s", "expired", "--dry-run").stderr
     assert "late\tfax\t2\n" in cli("stats").stdout

@@ -8,10 +8,11 @@ from urllib.parse import quote
 import pytest
 from attrs import evolve
 
-from buquet import Limit, Queue, Registry, Worker
+from buquet import Limit, Queue, Registry, Worker, connect
 from buquet.cli.commands import live
 from buquet.core.keys import minute_of
 from buquet.core.records import Ended
+from buquet.dashboard import Dashboard, Viewer
 from buquet.dashboard.widgets import short_id
 from buquet.testing import FakeClock, FaultyStore
 from tests.cli.commands.test_workers import record
@@ -214,3 +215,41 @@ def test_a_task_whose_input_is_forgotten_says_so_and_offers_no_rerun(browser, qu
     assert [word in page for word in ("forgotten", "Archive")] == [True, True]
     assert [word in page for word in ("Replay", "Resubmit", "secret")] == [False] * 3
     assert "forgotten" in browser.open("/queue/tasks").text
+
+
+def test_on_sqlite_the_chart_counts_stored_tasks(tmp_path, clock):
+    with connect(path=tmp_path / "queue.db", clock=clock) as queue:
+        worker = Worker(queue)
+        worker.task("divide")(lambda number: 1 / number)
+
+        def run(*numbers, then_minutes):
+            tasks = queue.submit_many([("divide", number) for number in numbers], max_retries=0)
+            worker.drain()
+            clock.advance(minutes=then_minutes)
+            return [task.id for task in tasks]
+
+        old = run(0, 1, then_minutes=90)
+        queue.archive_many(old + run(0, 1, then_minutes=10))
+        queue.submit("divide", ttl=0)
+        queue.cancel(queue.submit("divide").id)
+        run(0, 1, 1, then_minutes=10)
+        browser = Browser(Dashboard(queue, viewer=lambda _: Viewer("ann")))
+        assert "3 completed 2 failed 1 expired" in browser.open("/queue").text
+
+        record(queue, ended=(Ended(minute_of(queue.now()), 5),))  # four of them were pruned
+        run(0, 1, then_minutes=45)
+        assert "7 completed 2 failed 1 expired" in browser.open("/queue").text
+
+
+def test_replay_and_resubmit_are_explained_beside_their_buttons(browser, queue):
+    task = queue.cancel(queue.submit("mail").id)
+
+    for path in ("/queue/tasks", f"/queue/tasks/{task.id}"):
+        assert "under the same ids. Resubmit: Copies run" in browser.open(path).text
+
+
+@pytest.mark.parametrize("page", ["tasks", "report"])
+def test_an_empty_page_has_the_spellings_to_try(browser, page):
+    text = browser.open(f"/queue/{page}?type=%3Cb%3E&arg=order%3D7").text
+
+    assert 'try *.<b> instead. For a string or a Decimal, try order="7" instead.' in text

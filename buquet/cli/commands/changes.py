@@ -71,6 +71,8 @@ def cancel(
         return
     with session.queue() as queue:  # the batches of a type are found without reading any
         report = queue.cancel_by_type(selector.sole_type_filter, dry_run=dry_run, reason=reason)
+        if not (report.cancelled or report.requested or report.errors):
+            selector.suggest_spellings(queue)
     change.print_summary(asdict(report))
     for batch_id, text in report.errors.items():
         show.error(f"batch {batch_id}: {texts.clean(text)}")

@@ -12,8 +12,15 @@ from buquet.cli.commands.tasks import read_tasks
 from buquet.cli.output import show
 from buquet.cli.selection import Selector
 from buquet.cli.session import Session
-from buquet.client.query.report import STATUSES, UNIQUE_KEY_CAVEAT, TypeReport, report_on
+from buquet.client.query.report import (
+    UNIQUE_KEY_CAVEAT,
+    TypeReport,
+    report_on,
+    status_text,
+    total_text,
+)
 from buquet.client.queue import Queue
+from buquet.core.records import ALL_TASK_TYPES
 from buquet.core.texts import clean
 from buquet.process.exits import DONE
 from buquet.store.prices import price_of
@@ -34,31 +41,31 @@ def report(session: Session, *, selector: Selector) -> None:
         else:
             reports = _report_on_matches(session, queue, selector)
             code = DONE
+        if not reports:
+            is_filtered = selector.has_filters or selector.limit == 0
+            show.note("No tasks match." if is_filtered else "There are no tasks.")
+            selector.suggest_spellings(queue)
     if session.as_json:
         show.say_json({name: each.to_dict() for name, each in reports.items()})
-    elif screen := show.terminal():
-        for number, (name, sums) in enumerate(reports.items()):
-            show.say(Text.assemble("\n" if number else "", (clean(name), "bold")))
-            for label, text in _rows(sums):
-                show.say(
-                    fill(
-                        text,
-                        screen.width,
-                        initial_indent=f"  {label:<11}",
-                        subsequent_indent=" " * 13,
-                    )
-                )
     else:
-        for name, sums in reports.items():
-            for row in _rows(sums):
-                show.print_fields(clean(name), *row)
-    if not reports:
-        show.note(
-            "No tasks match."
-            if selector.has_filters or selector.limit == 0
-            else "There are no tasks."
-        )
+        _show_reports(reports)
     raise typer.Exit(code)
+
+
+def _show_reports(reports: dict[str, TypeReport]) -> None:
+    screen = show.terminal()
+    sections = [(clean(name), _rows(sums)) for name, sums in reports.items()]
+    if total := total_text(reports.values()):
+        sections.append(("All types" if screen else ALL_TASK_TYPES, [("total", total)]))
+    for number, (name, rows) in enumerate(sections):
+        if screen:
+            show.say(Text.assemble("\n" if number else "", (name, "bold")))
+            for label, text in rows:
+                start = f"  {label:<11}"
+                show.say(fill(text, screen.width, initial_indent=start, subsequent_indent=" " * 13))
+        else:
+            for row in rows:
+                show.print_fields(name, *row)
 
 
 def _report_on_matches(session: Session, queue: Queue, selector: Selector) -> dict[str, TypeReport]:
@@ -80,16 +87,17 @@ def _report_on_matches(session: Session, queue: Queue, selector: Selector) -> di
 
 def _rows(found: TypeReport) -> list[tuple[str, str]]:
     """Return the labels and texts that describe a type."""
-    counts = (f"{found.tasks[each]:,} {each}" for each in STATUSES if found.tasks[each])
     rows = [
-        ("tasks", ", ".join(counts)),
+        ("tasks", status_text(found.tasks)),
+        ("retries", found.retry_text),
         ("waited", str(found.waited)),
         ("ran", str(found.ran)),
         ("deadlines", found.deadline_text),
     ]
     for reason, count in found.expiries.most_common():
         rows.append(("expired", f"{count:,} {reason}"))
-    for (error, place), count in found.failures.most_common():
-        where = f" ({place})" if place else ""
-        rows.append(("failed", f"{count:,} {error}{where}"))
+    for label, errors in (("failed", found.failures), ("retrying", found.retrying)):
+        for (error, place), count in errors.most_common():
+            where = f" ({place})" if place else ""
+            rows.append((label, f"{count:,} {error}{where}"))
     return [(label, clean(text)) for label, text in rows if text]

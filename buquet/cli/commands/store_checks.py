@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable, Iterator
 from datetime import timedelta
 from enum import StrEnum
 from itertools import chain
+from pathlib import Path
 
 from attrs import frozen
 from rich.filesize import decimal
@@ -122,7 +123,9 @@ def _check_sqlite_file(store: SqliteStore) -> Iterator[Finding]:
             Level.FAIL, "file", f"{str(path)!r} can't be read: {error.strerror}. {advice}"
         )
         return
-    text = f"{str(path)!r} is {decimal(size)}."
+    log_size = _size_of_write_ahead_log(path)
+    log_share = f", including {decimal(log_size)} in its write-ahead log" if log_size else ""
+    text = f"{str(path)!r} is {decimal(size + log_size)}{log_share}."
     has_log = header[18:19] == bytes([_SQLITE_HEADER_WAL_VERSION])
     # Pruning does not shrink the file, but SQLite reuses the free pages that its header counts.
     free = int.from_bytes(header[16:18]) * int.from_bytes(header[36:40])
@@ -142,6 +145,13 @@ def _check_sqlite_file(store: SqliteStore) -> Iterator[Finding]:
     if is_large and not store.select(time_index.SELECT_TIME_INDEX):
         text = "Lists read every finished task. Stop all processes, and run: buquet compact"
         yield Finding(Level.WARN, "index by time", text)
+
+
+def _size_of_write_ahead_log(path: Path) -> int:
+    try:
+        return Path(f"{path.resolve()}-wal").stat().st_size
+    except OSError:  # SQLite removes it when the last connection closes
+        return 0
 
 
 def _check_disk(kind: str | None) -> Finding:

@@ -283,6 +283,7 @@ def list_tasks(
             show.note("Tasks that have just started may be missing. Use --all to search them all.")
         elif number == 0 and most != 0:
             show.note("No tasks match." if selector.has_filters else "There are no tasks.")
+            selector.suggest_spellings(queue)
         if not session.quiet:
             show.print_late_tasks_notice(queue.inspector.count_late(wanted))
         selection.warn_about_unknown_queues(wanted)

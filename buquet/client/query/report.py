@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import re
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from datetime import datetime, timedelta
 from operator import attrgetter
 from typing import Any
 
 from attrs import define, field
 
-from buquet.core import keys, timing
+from buquet.client.query.failures import class_and_place
+from buquet.core import keys, texts, timing
+from buquet.core.backlog import is_retrying
 from buquet.core.model import KEPT_TASKS_PER_KEY, Task, TaskStatus
 from buquet.core.times import format_duration
 
@@ -27,9 +29,6 @@ UNIQUE_KEY_CAVEAT = (
     f"Only the last {KEPT_TASKS_PER_KEY} tasks of each unique key are counted, "
     f"and its last {KEPT_TASKS_PER_KEY} failed or expired ones."
 )
-
-_ERROR = re.compile(r"(worker lost|\w{1,200})(?:: .*?)?(?: \(([^()]{1,200})\))?", re.DOTALL)
-"""Finds the class and the place in a `last_error`. The message may be confidential."""
 
 
 @define
@@ -80,6 +79,11 @@ class TypeReport:
     """The number of expired tasks by reason."""
     failures: Counter[tuple[str, str]] = field(factory=Counter)
     """The number of failed tasks by the class and the place of their error."""
+    retrying: Counter[tuple[str, str]] = field(factory=Counter)
+    """Like `failures`, for the tasks that are pending after a failed attempt."""
+    retries: int = 0
+    """The retries of all tasks, including those that have yet to start."""
+    retried_tasks: int = 0
     lacks_tasks: bool = False
     """Whether newer tasks with a unique key may have displaced older ones."""
 
@@ -87,6 +91,9 @@ class TypeReport:
         """Count a task."""
         status = task.outcome or task.status
         self.tasks[status] += 1
+        if task.retry_count:
+            self.retries += task.retry_count
+            self.retried_tasks += 1
         if keys.is_derived_id(task.id) and keys.task_number(task.id) >= KEPT_TASKS_PER_KEY:
             self.lacks_tasks = True
         ran = timing.ran(task, now) if status.is_final else None
@@ -103,10 +110,15 @@ class TypeReport:
             reason = re.sub(r"^dependency \S+", "dependency", task.expiry_reason)
             _count(self.expiries, reason[:200] or "unknown", OTHER)
         elif status is TaskStatus.FAILED:
-            found = _ERROR.fullmatch(task.last_error or "")
-            other = (OTHER, "")
-            cause = (found[1], found[2] or "") if found else other
-            _count(self.failures, cause, other)
+            _count_error(self.failures, task)
+        elif is_retrying(task):
+            _count_error(self.retrying, task)
+
+    @property
+    def retry_text(self) -> str:
+        """How many retries there were, for people; empty if there were none."""
+        tasks = texts.count(self.retried_tasks, "task")
+        return f"{self.retries:,} for {tasks}" if self.retries else ""
 
     @property
     def deadline_text(self) -> str:
@@ -125,16 +137,44 @@ class TypeReport:
             "expiries": [
                 {"count": count, "reason": reason} for reason, count in self.expiries.most_common()
             ],
-            "failures": [
-                {"count": count, "error": error, "place": place}
-                for (error, place), count in self.failures.most_common()
-            ],
+            "failures": _errors_as_json(self.failures),
+            "retrying": _errors_as_json(self.retrying),
+            "retries": self.retries,
+            "retried_tasks": self.retried_tasks,
+            "total": self.tasks.total(),
         }
+
+
+def _errors_as_json(counts: Counter[tuple[str, str]]) -> list[dict[str, Any]]:
+    return [
+        {"count": count, "error": error, "place": place}
+        for (error, place), count in counts.most_common()
+    ]
+
+
+def _count_error(counts: Counter[tuple[str, str]], task: Task) -> None:
+    other = (OTHER, "")
+    _count(counts, class_and_place(task) or other, other)
 
 
 def _count(counts: Counter[Any], cause: object, other: object) -> None:
     has_room = cause in counts or len(counts) < MAX_CAUSES
     counts[cause if has_room else other] += 1
+
+
+def status_text(tasks: Counter[str]) -> str:
+    """Return the numbers of tasks by status, such as `7 completed, 1 failed`."""
+    return ", ".join(f"{tasks[status]:,} {status}" for status in STATUSES if tasks[status])
+
+
+def total_text(reports: Collection[TypeReport]) -> str:
+    """Return the sum of all types and statuses; empty if there is nothing to add up."""
+    tasks: Counter[str] = Counter()
+    for report in reports:
+        tasks.update(report.tasks)
+    if len(reports) <= 1 and len(tasks) <= 1:
+        return ""
+    return f"{tasks.total():,} tasks: {status_text(tasks)}"
 
 
 def report_on(

@@ -34,6 +34,7 @@ from buquet.core.calls import DJANGO_PREFIX, django_function_of, without_queue
 from buquet.core.index import INDEXED_STATUSES
 from buquet.core.keys import EndedKey, Entry
 from buquet.core.model import DEPENDENCIES, FLAT_KEYS, FORGET_INPUT, TaskStatus
+from buquet.core.records import Ended
 from buquet.core.times import rfc3339
 from buquet.store import Listed
 from buquet.store.base import SqlStore
@@ -252,6 +253,28 @@ def count_ended(store: SqlStore, tally: Tally, status: TaskStatus, since: int) -
     )
     for names, number in rows:
         tally.counts_of(*_type_and_name(names)).ended[status] += number
+
+
+def count_ended_per_minute(store: SqlStore, since: int) -> list[Ended]:
+    """Count the tasks that ended in each minute since one. Archived tasks count as they ended."""
+    is_recent = _modified_since(keys.time_of_epoch_minute(since))
+    # A failed task has a `completed_at` too. The LIMIT keeps SQLite from extracting a field twice.
+    rows = store.select(
+        f"""
+        SELECT strftime('%s', substr(coalesce(expired_at, completed_at), 1, 16)) / 60 AS minute,
+            sum(expired_at IS NULL AND NOT has_error), sum(expired_at IS NULL AND has_error),
+            count(expired_at)
+        FROM (
+            SELECT json_extract(value, '$.completed_at') AS completed_at,
+                json_extract(value, '$.expired_at') AS expired_at,
+                json_extract(value, '$.last_error') NOT NULL AS has_error
+            FROM (SELECT body FROM buquet_objects WHERE {_IS_BATCH_ROW} AND {is_recent})
+            CROSS JOIN {_EACH_TASK} WHERE type = 'object' LIMIT -1
+        )
+        GROUP BY minute
+        """
+    )
+    return [Ended(minute, *counts) for minute, *counts in rows if minute and minute >= since]
 
 
 def count_unfinished(store: SqlStore, tally: Tally, now: datetime) -> set[str]:

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from botocore.exceptions import ConnectionClosedError, ReadTimeoutError
 from rich.cells import cell_len
+from rich.filesize import decimal
 
 from buquet import Queue, connect
 from buquet.cli.commands.doctor import examine_queue
@@ -350,3 +351,11 @@ def test_a_folder_that_docker_desktop_shares_gets_a_warning(kind, tmp_path, monk
 
     assert disk.level == "warn"
     assert "named volume" in disk.text
+
+
+def test_the_size_of_a_file_includes_its_write_ahead_log(queue):
+    queue.submit("email", "x" * 500_000)
+    path = queue.store.path
+    size = path.stat().st_size + Path(f"{path}-wal").stat().st_size
+
+    assert f"is {decimal(size)}, including" in str(next(iter(examine_store(queue.store))))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import shlex
 from collections import Counter, defaultdict
 from collections.abc import Callable
 from datetime import datetime
@@ -20,6 +21,7 @@ from buquet.cli.app import app
 from buquet.cli.session import Site, within
 from buquet.store import MemoryStore
 from buquet.testing import FakeClock, FaultyStore
+from tests.cli.commands.test_workers import record
 from tests.cli.terminal import on_terminal, without_colours
 from tests.fuzz.effort import for_examples
 from tests.support.large_queue import LargeQueue
@@ -161,7 +163,7 @@ def test_a_terminal_gets_a_paragraph_for_each_type(environment: dict[str, str]) 
         text = without_colours(on_terminal(environment, "report", "-q", width=width))
         return text.strip().splitlines()
 
-    *lines, failure = shown(80)
+    *lines, failure, _, heading, total = shown(80)
 
     assert lines == [
         "mail",
@@ -177,6 +179,8 @@ def test_a_terminal_gets_a_paragraph_for_each_type(environment: dict[str, str]) 
         "  expired    1 submitted too late",
     ]
     assert failure.startswith("  failed     1 PermanentError (test_report.py:")
+    assert heading == "All types"
+    assert total == "  total      5 tasks: 2 completed, 1 failed, 1 expired, 1 cancelled"
     assert max(map(len, shown(40))) <= 40
 
 
@@ -187,7 +191,7 @@ def test_a_pipe_gets_the_type_on_each_line(cli: Callable[..., Any], queue: Queue
     cancelled = next(queue.list("cancelled")).id
     assert cli("report", cancelled).stdout == "shop.bill\ttasks\t1 cancelled\n"
     assert cli("report", "--limit", "1").stdout.count("\ttasks\t1 ") == 1
-    nothing = cli("report", "--type", "other", "--json")
+    nothing = cli("report", "--error", "other", "--json")
     assert (nothing.stdout, nothing.stderr) == ("{}\n", "No tasks match.\n")
     assert cli("report", "7d").exit_code == 2
 
@@ -251,3 +255,46 @@ def test_a_wrong_arg_is_refused(cli: Callable[..., Any], arguments: list[str], w
     done = cli("cancel", *arguments)
 
     assert (done.exit_code, words in done.stderr) == (2, True)
+
+
+@pytest.mark.parametrize(
+    "typed",
+    [
+        *("--arg=order=1234", "--arg=price=12.50", "--arg=flag=True", '--arg=size="7"'),
+        *("--arg=tags=['a', None]", "--type=index", "--type=tasks.ind*"),
+    ],
+)
+def test_the_spelling_to_try_finds_the_task(cli, queue, typed):
+    input = {"order": "1234", "price": "12.50", "flag": True, "size": 7}
+    task = queue.submit("sync.tasks.index", input | {"tags": ["a", None]})
+
+    for command in ("list", "report", "cancel"):
+        hint = cli(command, typed).stderr.partition("try: ")[2].splitlines()[0]
+        found = cli("list", "--fields", "id", *shlex.split(hint))
+        assert (found.stdout.split(), found.stderr) == ([task.id], "")
+
+
+def test_a_live_worker_knows_the_spelling_of_a_type(cli, queue):
+    record(queue, task_types=("sync.index",), queue_by_type={"sync.index": "default"})
+
+    assert cli("list", "--type=index").stderr.endswith("try: --type sync.index\n")
+    assert cli("list", "--type=sync.index", "--arg=to=ann").stderr == "No tasks match.\n"
+
+
+def test_two_bugs_that_keep_failing_in_a_library_are_two_rows():
+    worker = Worker(Queue(MemoryStore(FakeClock())))
+
+    @worker.task("parse")
+    def parse(number):
+        if number < 3:
+            json.loads("a")
+        json.loads("b")
+
+    worker.queue.submit_many([("parse", number) for number in range(5)])
+    worker.drain()
+
+    tasks, retries, *errors = run_on(worker.queue, "report").stdout.splitlines()
+    assert (tasks, retries) == ("parse\ttasks\t5 pending", "parse\tretries\t5 for 5 tasks")
+    assert [line.partition(":")[0] for line in errors] == [
+        f"parse\tretrying\t{count} JSONDecodeError (test_report.py" for count in (3, 2)
+    ]

@@ -98,3 +98,24 @@ def test_the_estimate_is_near_what_the_list_takes(large: LargeQueue, filters: An
     assert batches == pytest.approx(sum(rounds), rel=0.1)
     assert requests["get"] == pytest.approx(made["get"], rel=0.1)
     assert requests["list"] == pytest.approx(made["list"], abs=1)
+
+
+INSTALLED = "/venv/lib/python3.12/site-packages"
+
+
+@pytest.mark.parametrize(
+    "paths",
+    [
+        ["/app/tasks.py", "/app/own.py", f"{INSTALLED}/django/query.py"],
+        ["/app/own.py", "<string>", "/usr/lib64/python3.13/json/decoder.py"],
+        [r"C:\app\own.py", r"C:\Python\Lib\ssl.py", r"C:\venv\Lib\site-packages\six.py"],
+        [f"{INSTALLED}/{name}.py" for name in ("tenacity/retry", "mail/own", "django/query")],
+        [f"{INSTALLED}/{name}.py" for name in ("shop/tasks", "shop/own", "django/query")],
+    ],
+)
+def test_the_place_is_the_innermost_line_of_the_application(paths: list[str]) -> None:
+    cause = '  File "/app/cause.py", line 1, in f\nKeyError\n\nDuring handling:\n\n'
+    frames = "".join(f'  File "{path}", line 7, in f\n    f()\n' for path in paths)
+    task = evolve(FAILED, last_error="Oops (query.py:7)", last_traceback=f"{cause}{frames}Oops")
+
+    assert report_on([task], NOW)["mail"].failures == {("Oops", "own.py:7"): 1}
