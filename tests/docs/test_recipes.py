@@ -1,5 +1,6 @@
 """Each recipe, taken word for word and without the others, does what it promises."""
 
+import logging
 import re
 import socket
 import threading
@@ -127,9 +128,9 @@ def test_a_group_is_counted_and_cancelled_while_it_runs(follow):
     assert recipe.queue.get(other.id).status == "completed"
 
 
-def test_tasks_that_run_together_each_get_their_own_log_lines(follow, request):
+def test_tasks_that_run_together_each_get_their_own_log_lines(follow, monkeypatch):
+    monkeypatch.setattr(logging.getLogger("myapp"), "handlers", [])  # another test runs this page
     recipe = follow("A task's log lines")
-    request.addfinalizer(recipe.logger.handlers.clear)
     together = threading.Barrier(2)
 
     @recipe.tasks.task("greet", max_retries=1, retry_policy=RetryPolicy(0.01))
