@@ -18,4 +18,4 @@ USER app
 HEALTHCHECK --start-period=60s CMD test -n "$(find /tmp/buquet -mmin -2)"
 
 # Docker kills a container 10 seconds after it has told it to stop.
-CMD ["buquet", "worker", "tasks:worker", "--processes", "2", "--grace", "8s", "--health-file", "/tmp/buquet"]
+CMD ["buquet", "worker", "tasks:worker", "--processes", "2", "--grace", "7s", "--health-file", "/tmp/buquet"]

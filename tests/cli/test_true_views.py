@@ -86,3 +86,9 @@ def test_a_forgotten_input_is_not_shown_as_null_or_as_damage(cli, queue, monkeyp
 
     assert cli("list", "--fields", "input").stdout == "forgotten\n"
     assert "forgotten" in cli("status", task.id).stdout
+
+
+def test_a_type_with_a_module_is_not_doubted(cli, queue):
+    queue.submit("shop.send")
+
+    assert "try:" not in cli("list", "--status", "failed", "--type", "shop.send").stderr

@@ -42,7 +42,10 @@ def _respell_type(typed: str, known_types: Collection[str]) -> Spelling | None:
     full_names = [name for name in known_types if fnmatchcase(name, pattern)]
     if len(full_names) == 1:
         return Spelling("For the full name", "type", full_names[0])
-    return Spelling("If that is not the full name", "type", pattern)
+    looks_like_full_name = "." in typed and "*" not in typed
+    if looks_like_full_name and not full_names:  # no live worker need know it
+        return None
+    return Spelling("If the type is not a full name", "type", pattern)
 
 
 def _respell_argument(argument: str) -> Spelling | None:

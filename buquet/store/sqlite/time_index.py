@@ -11,8 +11,10 @@ from pathlib import Path
 from buquet.store.sqlite.disk import free_space
 
 CREATE_TIME_INDEX = (
-    "CREATE INDEX IF NOT EXISTS buquet_by_time ON buquet_objects (modified) WHERE key > 'tasks/'"
+    "CREATE INDEX IF NOT EXISTS buquet_by_time ON buquet_objects (modified, key)"
+    " WHERE key > 'tasks/'"
 )
+"""With the key in the index, a scan for the batches of some entries reads no other rows."""
 
 SELECT_TIME_INDEX = "SELECT name FROM sqlite_master WHERE name = 'buquet_by_time'"
 
