@@ -37,7 +37,7 @@ from buquet.core.model import DEPENDENCIES, FLAT_KEYS, FORGET_INPUT, TaskStatus
 from buquet.core.records import Ended
 from buquet.core.times import rfc3339
 from buquet.store import Listed
-from buquet.store.base import SqlStore
+from buquet.store.base import MAY_HAVE_ARCHIVED_TASKS, SqlStore
 
 SCANNED_ROWS_PER_LOOKUP = 20
 """About how many rows a scan passes in the time of one lookup by key."""
@@ -144,7 +144,7 @@ def _row_conditions(store: SqlStore, wanted: Selection, ended_since: int) -> Ite
     for status in statuses.intersection(INDEXED_STATUSES):
         yield _ended_batches_condition(store, status, ended_since)
     if TaskStatus.ARCHIVED in statuses:
-        yield f"{_IS_BATCH_ROW} AND {_body_contains('archived')}"
+        yield f"{MAY_HAVE_ARCHIVED_TASKS} AND +key > 'tasks/'"
 
 
 def _filter_conditions(wanted: Selection) -> Iterator[str]:

@@ -11,7 +11,7 @@ from buquet.store.sqlite.disk import disk_that_fills_first
 from buquet.store.sqlite.errors import is_busy, is_full, translating_errors
 from buquet.store.sqlite.library import require_version
 from buquet.store.sqlite.pool import CREATE_TABLE, is_missing
-from buquet.store.sqlite.time_index import CREATE_TIME_INDEX
+from buquet.store.sqlite.time_index import create_indexes
 
 _SELECT_SCHEMA = "SELECT sql FROM sqlite_master WHERE name = 'buquet_objects'"
 
@@ -81,7 +81,7 @@ def _rewrite(connection: sqlite3.Connection, *, converts: bool) -> None:
         if converts:
             connection.executescript(_CONVERT_TABLE_SQL)
         connection.execute("VACUUM")
-        connection.execute(CREATE_TIME_INDEX)
+        create_indexes(connection)
     finally:
         with suppress(sqlite3.Error):  # the next store to open the file does this too
             connection.rollback()

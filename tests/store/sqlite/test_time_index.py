@@ -39,6 +39,7 @@ def histories(tmp_path_factory):
     with history.filled(folder / "few", 6) as few, history.filled(folder / "many", 60) as many:
         few.close()
         query(shutil.copy(folder / "few", folder / "plain"), "DROP INDEX buquet_by_time")
+        query(folder / "plain", "DROP INDEX buquet_archived_by_time")
         with Queue(SqliteStore(folder / "plain", clock=few.store.clock)) as plain:
             yield few, many, plain
 
@@ -65,6 +66,19 @@ def test_ten_times_the_history_takes_at_most_twice_the_steps_and_the_index_chang
     expired = [task.expired_at for task in many.list("expired")]
     assert len(expired) == 60 * history.TASKS_PER_DAY / 20
     assert expired == sorted(set(expired), reverse=True)
+
+
+def test_a_list_of_the_only_archived_task_reads_no_others(tmp_path):
+    def ask(queue):
+        assert len(list(queue.list("archived"))) == 1
+
+    steps = []
+    for count in (30, 300):
+        with connect(path=fill(tmp_path / f"{count}.db", count)) as queue:
+            queue.archive(next(queue.list()).id)
+            steps.append(steps_of(ask, queue))
+
+    assert 0 < steps[1] <= 2 * steps[0]
 
 
 @pytest.fixture(params=["", "WITHOUT ROWID"])
