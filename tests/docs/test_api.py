@@ -100,6 +100,12 @@ def test_the_changelog_ends_at_this_version() -> None:
     assert headings[1] == buquet.__version__
 
 
+def words_in_annotations(value):
+    text = str(getattr(value, "__annotations__", ""))
+    # Python 3.14 also shows the class that has declared an inherited key.
+    return re.findall(r"\w+", re.sub(r"owner=<class '[\w.]+'>", "", text))
+
+
 def test_the_types_in_public_signatures_are_exported():
     schedules = type(buquet.connect("memory:").schedules)
     kinds = [Queue, Worker, TaskContext, buquet.Registry, buquet.TaskFunction, schedules]
@@ -108,7 +114,7 @@ def test_the_types_in_public_signatures_are_exported():
     named = {
         word
         for each in (*members, *values)
-        for word in re.findall(r"\w+", str(getattr(each, "__annotations__", "")))
+        for word in words_in_annotations(each)
         if inspect.isclass(found := getattr(inspect.getmodule(each), word, None))
         and found.__module__.startswith("buquet.")
     }
