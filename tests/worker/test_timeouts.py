@@ -174,27 +174,23 @@ def test_stuck_threads_are_replaced_once_the_system_has_threads_again(
 ) -> None:
     monkeypatch.setattr("buquet.worker.execute.watchdog.REPLACE_THREAD_RETRY_SECONDS", 0.05)
     has_threads, over = threading.Event(), threading.Event()
-    has_threads.set()
     start = threading.Thread.start
 
     def start_if_there_are_any(thread: threading.Thread) -> None:
-        if thread.name.startswith("buquet-pool") and not has_threads.is_set():
+        is_original = thread.name in ("buquet-pool-1", "buquet-pool-2")
+        if thread.name.startswith("buquet-pool") and not (is_original or has_threads.is_set()):
             raise RuntimeError("can't start new thread")
         start(thread)
 
     monkeypatch.setattr(threading.Thread, "start", start_if_there_are_any)
-    both = threading.Barrier(3)
     worker = Worker(queue, threads=2, check=False)
 
     @worker.task("stuck", timeout_seconds=0.1)
     def stuck(input: Any) -> None:
-        both.wait(20)
         over.wait(20)
 
     tasks = [queue.submit("stuck", number, max_retries=0) for number in range(2)]
     with caplog.at_level(logging.WARNING), at_work(worker) as thread:
-        both.wait(20)
-        has_threads.clear()
         refused = [f"is stuck with task {task.id} can't be replaced" for task in tasks]
         await_true(lambda: all(each in caplog.text for each in refused))
         has_threads.set()
