@@ -79,6 +79,7 @@ simulate: $(READY) ## Run SEEDS=2000 simulated fleets; no promise may break
 	$(BIN)/python -m tests.simulation --seeds $(SEEDS) --keep tests/simulation/kept --features
 	$(BIN)/python -m tests.simulation --seeds $(SEEDS) --keep tests/simulation/kept --progress
 	$(BIN)/python -m tests.simulation --seeds $(SEEDS) --keep tests/simulation/kept --prompt
+	$(BIN)/python -m tests.simulation --seeds $(SEEDS) --keep tests/simulation/kept --resume
 	$(BIN)/python -m tests.simulation --seeds $(SEEDS) --keep tests/simulation/kept --forget
 
 .PHONY: seeds
