@@ -378,7 +378,7 @@ class Part:
         if task.expires_at is not None and now >= task.expires_at:
             report(f"G5: {task.id} was started {now - task.expires_at} after its deadline")
         self._check_pause(task)
-        if input != self.server.task(task.id).input:
+        if input != self.server.claimed_inputs[task.id, task.lease_id]:
             report(f"G8: the input of {task.id} came otherwise")
         script = input["script"]
         ending, seconds = script[min(task.version // 3, len(script) - 1)]
