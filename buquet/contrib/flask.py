@@ -38,7 +38,7 @@ from buquet.concurrency.fork import renew_lock_after_fork
 from buquet.errors import ConfigurationError
 from buquet.events.hooks import as_worker_thread, has_caller
 from buquet.handlers.handler import HandlerOptions
-from buquet.store.location import OPTIONS, QUEUE_OPTIONS, SITE_URL_VARIABLE, url_of
+from buquet.store.location import OPTIONS, QUEUE_OPTIONS, url_of
 from buquet.testing import sandbox
 from buquet.worker import RunReport, Worker
 from buquet.worker.run.run import count_user_threads
@@ -282,7 +282,7 @@ def __getattr__(name: str) -> Worker:
     worker = _make_app_worker(ScriptInfo(os.environ.get("FLASK_APP")).load_app())
     sandbox.require_store_of_test(worker.queue, "set FLASK_APP to an app with the test's store")
     url = url_of(worker.queue.store)
-    meant = os.environ.get(SITE_URL_VARIABLE)
+    meant = os.environ.get("BUQUET_URL")
     if os.environ.get("BUQUET_APP") == WORKER_IMPORT_PATH and meant not in (None, url):
         logger.warning(
             "This process has loaded an app that uses %s, but the command's app uses %s. "
@@ -342,7 +342,7 @@ def _command(script: ScriptInfo, arguments: tuple[str, ...]) -> None:
     click.get_current_context().with_resource(sandbox.children_confined_to(queue))
     if path := _app_import_path(script):  # for processes that are started from here
         os.environ["FLASK_APP"] = path
-    os.environ[SITE_URL_VARIABLE] = url_of(queue.store)
+    os.environ["BUQUET_URL"] = url_of(queue.store)
     options = _connect_options_of(current_app)
     for name, variable in (
         ("endpoint_url", "BUQUET_ENDPOINT_URL"),

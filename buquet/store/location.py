@@ -39,9 +39,9 @@ MAX_THREADS = 10_000
 a place for each connection."""
 
 SITE_URL_VARIABLE = "BUQUET_STORE_OF_SITE"
-"""The environment variable in which a command of Django or Flask names the site's store, for a
-`connect()` without arguments. It must leave BUQUET_URL alone: each of its processes reads the
-site's settings again, which may depend on that variable."""
+"""The environment variable in which a command of Django names the site's store, for a
+`connect()` without arguments. BUQUET_URL would not do: each process reads the site's settings
+again, and any of its backends may depend on that variable."""
 
 S3_OPTIONS = ("client", "config", "endpoint_url", "region_name", "session", "threads")
 STRING_OPTIONS = {"url", "bucket", "prefix", "endpoint_url", "region_name"}

@@ -165,7 +165,7 @@ def test_workers_children_sweeps_and_commands_see_the_same_site(manage, tmp_path
     assert [path.name for path in tmp_path.glob("*.db")] == ["own.db"]
 
 
-URL = "__import__('os').environ.get('BUQUET_URL', 'sqlite:///own') + '.db'"
+URL = "__import__('os').environ.get('BUQUET_URL', 'sqlite:///own.db')"
 DJANGO_WITH_DEFAULT = DJANGO | {
     "settings.py": DJANGO["settings.py"].replace('path=BASE_DIR / "own.db"', f"url={URL}")
 }
@@ -204,6 +204,29 @@ def test_settings_that_read_the_environment_name_one_store_everywhere(manage, co
         assert queue.get(bare.id).output == "own.db"
         assert list(queue.paused()) == ["reports"]
     assert [path.name for path in tmp_path.glob("*.db")] == ["own.db"]
+
+
+DJANGO_WITHOUT_LOCATION = DJANGO | {
+    "settings.py": DJANGO["settings.py"].replace('path=BASE_DIR / "own.db", ', "")
+}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("manage", "file"),
+    [(DJANGO_WITHOUT_LOCATION, "queue.db"), (FLASK, "own.db")],
+    ids=["django", "flask"],
+    indirect=["manage"],
+)
+def test_a_handler_finds_the_store_in_the_environment(manage, file, tmp_path):
+    with (tmp_path / "shop/tasks.py").open("a") as module:
+        module.write("import os\ntasks.task('url')(lambda: os.environ.get('BUQUET_URL'))")
+    with connect(path=tmp_path / file) as queue:
+        task = queue.submit("url", {})
+
+        manage("buquet", "worker", "--burst")
+
+        assert queue.get(task.id).output == f"sqlite:///{tmp_path / file}"
 
 
 @pytest.mark.parametrize("manage", [WITHOUT_TASKS], ids=["no-tasks"], indirect=True)

@@ -16,7 +16,7 @@ from buquet.client.queue import Queue
 from buquet.contrib.django.loading import has_run_checks, load_site
 from buquet.contrib.django.outbox import table
 from buquet.contrib.django.outbox.backlog import Backlog
-from buquet.contrib.django.queues import DEFAULT_ALIAS
+from buquet.contrib.django.queues import DEFAULT_ALIAS, open_queue
 from buquet.contrib.django.site import get_queue
 from buquet.contrib.django.worker import make_worker
 from buquet.core.records import DEFAULT_QUEUE
@@ -67,6 +67,10 @@ def set_worker_environment(given: Mapping[str, Any]) -> None:
     """Set the environment variables from which worker processes build the site's worker."""
     os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, sys.path))
     os.environ[SITE_URL_VARIABLE] = url_of(get_queue(given["backend"]).store)
+    with suppress(ConfigurationError):  # without BASE_DIR, there is no default store
+        default_url = url_of(open_queue({}).store)
+        if default_url == url_of(get_queue().store):  # a handler may read the variable itself
+            os.environ["BUQUET_URL"] = default_url
     os.environ["BUQUET_BACKEND"] = given["backend"]
     os.environ["BUQUET_QUEUE_NAMES"] = ",".join(given["queue_name"] or ())
 
