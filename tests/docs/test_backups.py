@@ -105,7 +105,7 @@ def test_a_week_of_backups_survives_the_loss_of_the_file(clock):
     assert follow("--older-than") == ({0}, "")
 
 
-def test_a_read_only_snapshot_is_restored_and_stays_as_it_was(clock):
+def test_a_read_only_snapshot_is_restored_and_stays_as_it_was(clock, caplog):
     with connect("sqlite:///queue.db", clock=clock) as queue:
         task = queue.submit("invoice")
     [statement] = re.findall('"(VACUUM INTO .*)"', MOVING.read_text())
@@ -117,6 +117,7 @@ def test_a_read_only_snapshot_is_restored_and_stays_as_it_was(clock):
 
     assert follow("snapshot.db") == ({0}, "")
 
+    assert not caplog.records
     assert Path("writable.db").stat().st_mode & stat.S_IWUSR  # root could restore it without
     assert snapshot.read_bytes() == content
     with connect("sqlite:///restored.db", clock=clock) as queue:
