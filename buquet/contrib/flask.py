@@ -255,7 +255,7 @@ def _has_sqlalchemy() -> bool:
 def _db_of(app: Flask) -> Any:
     """Return the app's Flask-SQLAlchemy; None if it has none."""
     extension = app.extensions.get("sqlalchemy")
-    return extension if hasattr(extension, "session") else getattr(extension, "db", None)  # 2.x
+    return extension if "session" in dir(extension) else getattr(extension, "db", None)  # 2.x
 
 
 def _checked_sessions(sessions: Iterable[Any]) -> list[Any]:

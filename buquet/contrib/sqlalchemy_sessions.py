@@ -10,6 +10,7 @@ import logging
 import sys
 from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from inspect import getattr_static
 from typing import Any
 from weakref import WeakSet
 
@@ -36,9 +37,18 @@ _of_extension: WeakSet[Session] = WeakSet()
 @event.listens_for(Session, "after_transaction_create")
 def _note_session_of_extension(session: Session, _: object) -> None:
     if has_app_context():
-        scoped = getattr(current_app.extensions.get("sqlalchemy"), "session", None)
-        if isinstance(scoped, scoped_session) and _current_session(scoped) is session:
+        scoped = _scoped_session_of(current_app.extensions.get("sqlalchemy"))
+        if scoped is not None and _current_session(scoped) is session:
             _of_extension.add(session)
+
+
+def _scoped_session_of(db: object) -> scoped_session[Any] | None:
+    """Return `db.session` if it is scoped, which a fixture's replacement may not be.
+
+    In Flask-SQLAlchemy-Lite it is a property, which raises outside an app context.
+    """
+    session = getattr_static(db, "session", None)
+    return session if isinstance(session, scoped_session) else None
 
 
 @define
@@ -52,8 +62,9 @@ class ScopedSessions:
 
     def _known(self, db: Any) -> set[scoped_session[Any]]:
         known = set(self._named or ())
-        if db is not None and isinstance(db.session, scoped_session):  # a fixture may replace it
-            known.add(db.session)
+        scoped = _scoped_session_of(db)
+        if scoped is not None:
+            known.add(scoped)
         return known
 
     def _all(self, db: Any) -> set[scoped_session[Any]]:

@@ -12,7 +12,7 @@ from unittest.mock import Mock
 
 import pytest
 import sqlalchemy
-from flask import Flask
+from flask import Flask, g
 from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy import Column, Integer, create_engine, event, text
 from sqlalchemy.exc import DataError, DBAPIError, PendingRollbackError, SQLAlchemyError
@@ -755,3 +755,27 @@ def test_a_startup_hook_keeps_the_session_of_the_program_that_runs_the_worker(sq
 def test_only_scoped_sessions_can_be_named(sessions):
     with pytest.raises(TypeError, match="must be a list of scoped_session"):
         Buquet().init_app(Flask("shop"), sessions=sessions)
+
+
+@pytest.mark.parametrize("run", [Worker.drain, lambda worker: worker.run(burst=True)])
+def test_an_extension_may_have_its_session_only_within_an_app_context(run):
+    class Lite:
+        """Like Flask-SQLAlchemy-Lite, which can't be installed beside our lowest Flask."""
+
+        @property
+        def session(self):
+            return g.setdefault("session", Session())
+
+    app = Flask("shop")
+    app.config["BUQUET_URL"] = "memory:"
+    db = app.extensions["sqlalchemy"] = Lite()
+    buquet = Buquet(app)
+    function = buquet.task("check")(lambda: db.session.is_active)
+    with app.app_context():
+        task_id = buquet.submit_on_commit(function.prepare())
+        db.session.commit()
+    worker = buquet.worker(app)
+
+    run(worker)
+
+    assert worker.queue.get(task_id).output is True
