@@ -12,6 +12,7 @@ import sys
 from datetime import UTC, datetime
 from enum import StrEnum
 from functools import partial
+from logging.handlers import QueueHandler
 from typing import Any
 
 from buquet.core import texts
@@ -232,9 +233,18 @@ def _was_enabled(
 
 def _remove_console_handlers(logger: logging.Logger) -> None:
     for handler in tuple(logger.handlers):
-        is_of_rich = hasattr(handler, "console")
-        if isinstance(handler, StderrHandler) or is_of_rich or _has_console_stream(handler):
+        if _may_reach_console(handler):
             logger.removeHandler(handler)
+
+
+def _may_reach_console(handler: logging.Handler) -> bool:
+    if isinstance(handler, StderrHandler | QueueHandler):  # a queue hides who reads it
+        return True
+    if isinstance(handler, logging.FileHandler):  # containers log to /dev/stderr
+        return handler.baseFilename.startswith(("/dev/", "/proc/"))
+    is_of_rich = hasattr(handler, "console")
+    is_for_loguru = "Intercept" in type(handler).__name__  # each site copies it from loguru's docs
+    return is_of_rich or is_for_loguru or _has_console_stream(handler)
 
 
 def _has_console_stream(handler: logging.Handler) -> bool:

@@ -4,7 +4,8 @@ import sys
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from io import StringIO
-from logging.handlers import BufferingHandler
+from logging.handlers import BufferingHandler, QueueHandler
+from queue import SimpleQueue
 
 import pytest
 from rich.logging import RichHandler
@@ -116,6 +117,20 @@ def test_a_format_replaces_only_the_handlers_of_the_console(name, propagate, cap
 
     assert json.loads("".join(capfd.readouterr()))["message"] == "failed"
     assert [record.msg for record in mail.buffer] == ["failed"]
+
+
+@pytest.mark.no_wine
+def test_a_format_replaces_handlers_that_reach_the_console_indirectly(tmp_path):
+    class InterceptHandler(logging.Handler): ...
+
+    file = logging.FileHandler(tmp_path / "log", delay=True)
+    device = logging.FileHandler("/dev/stderr", delay=True)
+    with root_logger() as root:
+        root.handlers = [file, device, QueueHandler(SimpleQueue()), InterceptHandler()]
+        log_to_stderr(debug=False, log_format=LogFormat.JSON)
+        *kept, _console = root.handlers
+
+    assert kept == [file]
 
 
 def test_a_handler_that_relies_on_the_level_of_the_root_gets_the_same_records(caplog):
