@@ -213,7 +213,7 @@ class Pruner:
         orphans = list(compress(owned, act_on_each(self._belongs_to_no_task, owned, name="prune")))
         report.payloads += sum(key.startswith(keys.PAYLOADS) for key in orphans)
         if not self._is_dry:
-            self._ledger.store.delete(orphans)
+            self._delete_keys(orphans)
         limits = [key for key in old if key.startswith(keys.LIMITS)]
         if limits and not self._is_dry:
             self._check_store()
@@ -278,9 +278,24 @@ class Pruner:
                 lambda batch: store.delete_if(batch.key, batch.etag), batches, name="prune"
             )
             batches = list(compress(batches, is_gone))
-            store.delete(chain(*(batch.other_keys for batch in batches)))
+            self._delete_keys([key for batch in batches for key in batch.other_keys])
         report.batches += len(batches)
         report.tasks += sum(batch.tasks for batch in batches)
+
+    def _delete_keys(self, old_keys: Sequence[str]) -> None:
+        """Delete keys in bulk, except for payloads on SQLite.
+
+        SQLite overwrites what it deletes. Many payloads in one transaction would hold up submits
+        for seconds, and need their whole size in the write-ahead log.
+        """
+        store = self._ledger.store
+        in_bulk = []
+        for key in old_keys:
+            if store.shares_commits and key.startswith(keys.PAYLOADS):
+                store.delete([key])
+            else:
+                in_bulk.append(key)
+        store.delete(in_bulk)
 
     def _delete_limit_if_idle(self, now: datetime, key: str) -> None:
         digest = key.removeprefix(keys.LIMITS).removesuffix(".json")

@@ -28,7 +28,7 @@ from buquet.core.index import MIN_PRUNE_AGE
 from buquet.core.keys import PAYLOADS
 from buquet.core.model import KEPT_TASKS_PER_KEY, Task
 from buquet.store import PAGE, Listed, MemoryStore, Stored
-from buquet.testing import Crash, FaultyStore
+from buquet.testing import Crash, FakeClock, FaultyStore
 from tests.support.helpers import World
 
 DAY = timedelta(days=1)
@@ -549,3 +549,17 @@ def test_pruning_works_on_a_file(tmp_path: Any) -> None:
     queue.cancel(queue.submit("ok").id)
 
     assert queue.prune(older_than=DAY) == PruneReport()
+
+
+def test_pruning_payloads_on_sqlite_needs_far_less_room_than_they_take(tmp_path):
+    clock = FakeClock()
+    payloads = ["x" * 1_000_000] * 20
+    with connect(path=tmp_path / "queue.db", clock=clock) as queue:
+        for payload in payloads:
+            queue.cancel(queue.submit("ok", payload).id)
+        clock.advance(2 * DAY)
+
+        assert queue.prune(older_than=DAY).tasks == len(payloads)
+
+        assert not queue.store.list(PAYLOADS)
+        assert (tmp_path / "queue.db-wal").stat().st_size < sum(map(len, payloads)) / 2
