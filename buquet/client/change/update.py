@@ -206,7 +206,11 @@ class BulkChange:
                     return task
                 return changed
 
-            return transitions.change_tasks(batch, facts, change, wake=self.wake)
+            # Newest first: only one task of a key can be replayed, and an old input may be stale.
+            new_by_id = {task.id: change(task) for task in reversed(batch.tasks)}
+            return transitions.change_tasks(
+                batch, facts, lambda task: new_by_id[task.id], wake=self.wake
+            )
 
         try:
             if not self.is_dry:

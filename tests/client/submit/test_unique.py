@@ -382,15 +382,15 @@ def test_ids_that_wrap_around_skip_the_kept_failures(monkeypatch: pytest.MonkeyP
     assert {task.status for task in later} == {"completed"}
 
 
-def test_replaying_does_not_make_a_second_unfinished_task_of_a_key() -> None:
+def test_only_the_newest_of_several_tasks_of_a_key_is_replayed() -> None:
     queue = World().queue()
-    old, older = (queue.cancel(queue.submit("ok", n, unique="key").id) for n in (1, 2))
+    older, newer = (queue.cancel(queue.submit("ok", n, unique="key").id) for n in (1, 2))
 
-    both = queue.replay_many([old.id, older.id])
+    both = queue.replay_many([older.id, newer.id])
     with pytest.raises(CannotReplay, match="Another task with its key"):
         queue.replay(older.id)
 
-    assert [task.id for task in both.changed] == [old.id]
+    assert [task.id for task in both.changed] == [newer.id]
     assert isinstance(both.errors[older.id], CannotReplay)
 
 
