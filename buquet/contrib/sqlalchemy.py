@@ -162,7 +162,7 @@ def _warn_if_dropped_without_rows(state: _Transaction) -> None:
     if not (state.has_flushed or state.had_changes):
         logger.warning(
             "These tasks were not submitted, since their transaction ended without a commit: %s. "
-            "Call submit_on_commit before the commit, or submit after it.",
+            "Unless you meant to roll back, call submit_on_commit before the commit.",
             ", ".join(call.name for _, call in state.calls),
         )
 

@@ -27,6 +27,7 @@ OPTION_HINTS = {
     "retries": "Did you mean 'max_retries'?",
     "autoretry_for": "Write retry_on in the function's decorator.",
     "queue": "Did you mean 'queue_name'?",
+    "queue_name": "Write it in the function's decorator: @tasks.task(queue_name=…).",
     "other_queues": "It belongs to a function: write @tasks.task(other_queues=…).",
     "ignore_result": "Write forget_output in the function's decorator.",
     "forget_output": "It belongs to a function: write @tasks.task(forget_output=True).",

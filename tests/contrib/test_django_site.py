@@ -317,6 +317,6 @@ def test_a_check_warns_of_a_url_setting_that_has_no_effect(url, is_ignored, monk
     warnings = StringIO()
 
     with override_settings(BUQUET_URL=url):
-        call_command("check", stderr=warnings)
+        call_command("check", fail_level="WARNING", stderr=warnings)
 
-    assert ("buquet.W004" in warnings.getvalue()) == is_ignored
+    assert ("buquet.I001" in warnings.getvalue()) == is_ignored

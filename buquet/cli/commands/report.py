@@ -20,7 +20,6 @@ from buquet.client.query.report import (
     total_text,
 )
 from buquet.client.queue import Queue
-from buquet.core.records import ALL_TASK_TYPES
 from buquet.core.texts import clean
 from buquet.process.exits import DONE
 from buquet.store.prices import price_of
@@ -55,8 +54,9 @@ def report(session: Session, *, selector: Selector) -> None:
 def _show_reports(reports: dict[str, TypeReport]) -> None:
     screen = show.terminal()
     sections = [(clean(name), _rows(sums)) for name, sums in reports.items()]
-    if total := total_text(reports.values()):
-        sections.append(("All types" if screen else ALL_TASK_TYPES, [("total", total)]))
+    total = total_text(reports.values())
+    if total and screen:  # a script would take it for a type
+        sections.append(("All types", [("total", total)]))
     for number, (name, rows) in enumerate(sections):
         if screen:
             show.say(Text.assemble("\n" if number else "", (name, "bold")))

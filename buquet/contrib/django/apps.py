@@ -73,9 +73,10 @@ def check_url_setting(**_: Any) -> list[checks.CheckMessage]:
     used = [backend.options.get("url") for backend in usable_backends().values()]
     if not url or url in used or url == os.environ.get("BUQUET_URL"):
         return []
-    text = "The setting BUQUET_URL has no effect."
+    text = "buquet does not read the setting BUQUET_URL."
     hint = "Set the environment variable BUQUET_URL, or 'url' in the OPTIONS of TASKS."
-    return [checks.Warning(text, hint=hint, id="buquet.W004")]
+    # The site's own code may read it, and a warning would fail `check --fail-level WARNING`.
+    return [checks.Info(text, hint=hint, id="buquet.I001")]
 
 
 def check_time_zones(**_: Any) -> list[checks.CheckMessage]:

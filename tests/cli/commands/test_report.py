@@ -186,7 +186,9 @@ def test_a_terminal_gets_a_paragraph_for_each_type(environment: dict[str, str]) 
 
 @pytest.mark.usefixtures("week")
 def test_a_pipe_gets_the_type_on_each_line(cli: Callable[..., Any], queue: Queue) -> None:
-    assert "shop.bill\tdeadlines\t2 of 3 met (66.6%)\n" in cli("report").stdout
+    lines = cli("report").stdout.splitlines()
+    assert "shop.bill\tdeadlines\t2 of 3 met (66.6%)" in lines
+    assert {line.split()[0] for line in lines} == {"mail", "shop.bill"}
     assert "secret" not in cli("report").stdout + cli("report", "--json").stdout
     cancelled = next(queue.list("cancelled")).id
     assert cli("report", cancelled).stdout == "shop.bill\ttasks\t1 cancelled\n"
