@@ -32,7 +32,10 @@ BUQUET = (sys.executable, "-m", "buquet")
 
 
 def command(*arguments):
-    return json.loads(subprocess.check_output([*BUQUET, *arguments, "--json"]))
+    command_line = [*BUQUET, *arguments, "--json"]
+    done = subprocess.run(command_line, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr  # or it would be lost among the workers' logs
+    return json.loads(done.stdout)
 
 
 def logged(*events, **fields):

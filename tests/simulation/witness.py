@@ -156,7 +156,7 @@ class Witness(MemoryStore):
     """When each batch came to be."""
     deleted: dict[str, Task] = field(factory=dict)
     """The tasks that were deleted, with their batch, or since many with their key came later."""
-    claimed_inputs: dict[tuple[str, str], Any] = field(factory=dict)
+    claimed_inputs: dict[tuple[str, str | None], Any] = field(factory=dict)
     """The input at each claim, by task id and lease id. A worker that is suspended past its lease
     may start a claim whose task has been replaced since."""
     switched_at: datetime = START
@@ -503,8 +503,7 @@ class Witness(MemoryStore):
             raise Violation(f"index: {key} was written below the watermark")
 
     def _check_task(self, old: Task | None, new: Task) -> None:
-        if new.lease_id:
-            self.claimed_inputs[new.id, new.lease_id] = new.input
+        self.claimed_inputs[new.id, new.lease_id] = new.input
         if old is None:
             self._check_run(new)
         else:
