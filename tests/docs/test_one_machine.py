@@ -51,7 +51,7 @@ class Machine:
                     self._up()
                 case ["docker", "compose", "stop"]:
                     self._stop()
-                case ["docker", "compose", "cp", source, _]:
+                case ["docker", "compose", "cp", source, *_]:
                     source = self._folder / source.removeprefix("web:/app/")
                     shutil.copy(source, self._folder / "saved.db")
                 case _:
@@ -67,6 +67,7 @@ class Machine:
         for process in self._running:
             process.terminate()
             assert process.wait(60) == 0
+        self._running.clear()
 
     def close(self):
         for process in self._running:
@@ -78,8 +79,8 @@ class Machine:
 
 @pytest.mark.long
 @pytest.mark.parametrize("place", ["beside", "inside"])
-def test_the_site_runs_tasks_mails_failures_and_is_backed_up(place, tmp_path):
-    create, start, fail, back_up, stop = blocks(PAGE, "sh")
+def test_the_site_runs_tasks_mails_failures_and_is_restored(place, tmp_path):
+    create, start, fail, back_up, restore, stop = blocks(PAGE, "sh")
     services = yaml.safe_load(*blocks(PAGE, "yaml"))["services"]
     files = {"mysite/settings.py": MAIL, "shop/tasks.py": ""}
     if place == "inside":
@@ -98,10 +99,13 @@ def test_the_site_runs_tasks_mails_failures_and_is_backed_up(place, tmp_path):
             assert len(queue.workers()) == 1
             machine.run(back_up + stop)
             assert not queue.workers()
+            queue.submit("after_the_backup")
+        machine.run(restore)
 
     [mail] = (tmp_path / "mail").iterdir()
     assert "shop.tasks.broken has failed" in mail.read_text()
     assert "ZeroDivisionError" in mail.read_text()
-    with connect(path=tmp_path / "saved.db") as backup:
-        ends = {task.status: task.output for task in backup.list()}
+    with connect(path=tmp_path / "data/queue.db") as restored:
+        assert restored.paused()
+        ends = {task.status: task.output for task in restored.list()}
     assert ends == {"completed": "Hello Ann", "failed": None}
