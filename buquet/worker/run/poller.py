@@ -108,7 +108,8 @@ class Poller:
         """Return the scheduler's plan. A due peek comes first, which saves a round of the loop."""
         with self._dispatcher.scheduling() as scheduler:
             plan = scheduler.plan()
-        if ScanKind.PEEK not in plan.scans:
+        # Threads may be waiting for a refill. It runs in the background, so the peek follows soon.
+        if ScanKind.PEEK not in plan.scans or ScanKind.REFILL in plan.scans:
             return plan
         try:
             self._list_pages(ScanKind.PEEK, self._begin_scan(ScanKind.PEEK))
