@@ -281,6 +281,22 @@ def test_a_lower_priority_waits_for_a_refill_although_a_pause_ends_meanwhile(mon
     assert driver.order() == [3, 4]
 
 
+@pytest.mark.parametrize("taken", [1, 2, 3])
+def test_a_lower_priority_waits_for_a_refill_after_hints_have_shortened_a_lane(monkeypatch, taken):
+    monkeypatch.setattr(table, "MAX_CANDIDATES", 4)
+    driver = Driver()
+    for priority in [1, 1, 1, 1, 0]:
+        driver.submit(priority=priority)
+    driver.scan()
+
+    driver.scheduler.peer_seen("peer", " ".join(map(table._hash_entry_key, driver.index[:taken])))
+
+    assert driver.order() == [*range(taken, 3)]
+    assert ScanKind.REFILL in driver.scheduler.plan().scans
+    driver.scan(ScanKind.REFILL)
+    assert driver.order() == [3, 4]
+
+
 def reading_the_higher_of_two_priorities(kind="plain", labels=""):
     """Return a driver, and the candidate that one of its threads has begun to read."""
     driver = Driver(("submit", kind, labels, 1), ("submit", kind), ("scan",))

@@ -8,7 +8,7 @@ many others are older or have to wait.
 from __future__ import annotations
 
 import math
-from collections import OrderedDict, defaultdict
+from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Collection, Mapping
 from heapq import heappop, heappush
 from operator import attrgetter
@@ -441,11 +441,23 @@ class Table:
         if not hints:
             return
         digests = set(hints.split(" ", MAX_CLAIM_HINTS))
+        shortened: set[LaneKey] = set()
         for key, row in tuple(self.rows.items()):
             candidate = row.candidate
             if candidate.is_unread and row.ready_at <= now and _hash_entry_key(key) in digests:
                 taken = candidate._replace(not_before=until, is_fully_claimed=True, is_unread=False)
                 self.offer(taken, now)
+                shortened.add(row.lane)
+        if shortened:
+            self._refill_before_empty(shortened)
+
+    def _refill_before_empty(self, names: Collection[LaneKey]) -> None:
+        """Keep the refill of a cut lane from waiting for more reads than it has candidates."""
+        queued = Counter(row.lane for key, row in self.rows.items() if key in self._queue)
+        for name in names:
+            lane = self.lanes.get(name)
+            if lane and lane.cut and name is not WAITING:
+                lane.reads_until_refill = min(lane.reads_until_refill, queued[name])
 
 
 def ttl_class(candidate: Candidate) -> int:
