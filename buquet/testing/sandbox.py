@@ -29,6 +29,16 @@ LOCATION_OPTIONS = ("url", "bucket", "prefix", "path")
 
 _TEST_RUNNER_MODULES = ("_pytest.", "unittest.suite", "django.test.runner")
 
+_MODULES_LOADED_BY_TEST_RUNS = (
+    "_pytest.helpconfig",
+    "nose.core",
+    "nose2.runner",
+    "testtools.runtest",
+    "twisted.trial.runner",
+    "xmlrunner.runner",
+    "zope.testrunner.runner",
+)
+
 TEST_STORE_VARIABLE = "BUQUET_STORE_OF_TEST"
 
 
@@ -234,10 +244,10 @@ def _main_stack() -> Iterator[FrameType]:
 
 
 def _has_test_runner_started() -> bool:
-    """Return whether a test runner has left a trace that a mere import of it does not leave."""
+    """Return whether a test runner has left a trace. Importing unittest or pytest leaves none."""
     django_state = getattr(sys.modules.get("django.test.utils"), "_TestState", None)
     return bool(
-        "_pytest.helpconfig" in sys.modules  # a plugin that every run loads
+        any(name in sys.modules for name in _MODULES_LOADED_BY_TEST_RUNS)
         or getattr(sys.modules.get("unittest.signals"), "_results", None)  # of `registerResult`
         or hasattr(django_state, "saved_data")  # of `setup_test_environment`
         or _unittest_sandboxes  # under any other runner, once the main thread has used a queue

@@ -275,6 +275,7 @@ RUNNERS = {
     "gevent": f"from gevent import monkey; monkey.patch_all(); {MANAGE}",
     "eventlet": f"import eventlet; eventlet.monkey_patch(); {MANAGE}",
     "unittest": "import unittest; unittest.main('test_cases')",
+    "nose2": "import nose2; nose2.main(module='test_cases')",
     "pytest without the plugin": "import pytest; pytest.main(['-s'])",
     "another runner in Django's environment": (
         "import django.test.utils, test_cases, unittest; "
