@@ -320,3 +320,17 @@ def test_a_failed_peek_is_not_repeated_before_the_next_poll(fleet):
 
     assert len(refusals) == 1
     assert fleet.waits.keys() >= set(ids)
+
+
+@LONG
+def test_batches_of_short_tasks_stay_cheap_beside_a_higher_priority():
+    def count_writes(priority):
+        with new_fleet() as fleet:
+            for _ in range(60):
+                fleet.submit_batch([fleet.vary(0.005) for _ in range(100)])
+            fleet.start()
+            fleet.traffic(2, 5, takes=0.005, priority=priority)
+            fleet.finish()
+            return fleet.calls["put"]
+
+    assert count_writes(priority=5) <= 1.1 * count_writes(priority=0)
