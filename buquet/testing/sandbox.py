@@ -235,7 +235,7 @@ def _main_stack() -> Iterator[FrameType]:
     if "unittest" not in sys.modules and "pytest" not in sys.modules:
         return iter(())
     is_main = hosts.is_main_thread(threading.current_thread())
-    if not _has_test_runner_started():
+    if not (_has_test_runner_started() or _are_test_cases_loaded()):
         # Many servers import unittest, and a look at other threads can deadlock before 3.11.12.
         return _stack(inspect.currentframe() if is_main else None)
     if is_main or hosts.green_library():
@@ -252,6 +252,25 @@ def _has_test_runner_started() -> bool:
         or hasattr(django_state, "saved_data")  # of `setup_test_environment`
         or _unittest_sandboxes  # under any other runner, once the main thread has used a queue
     )
+
+
+def _are_test_cases_loaded() -> bool:
+    """Return whether a `TestCase` with tests exists. A custom runner leaves no other trace."""
+    base = getattr(sys.modules.get("unittest"), "TestCase", None)
+    classes = base.__subclasses__() if base else []
+    while classes:
+        case = classes.pop()
+        if _has_tests(case):
+            return True
+        classes += case.__subclasses__()
+    return False
+
+
+@lru_cache
+def _has_tests(case: type) -> bool:
+    if case.__module__.partition(".")[0] in sys.stdlib_module_names:  # such as doctest's own
+        return False
+    return any(name.startswith(("test", "runTest")) for name in dir(case))
 
 
 def _stack(frame: FrameType | None) -> Iterator[FrameType]:

@@ -19,7 +19,7 @@ BASE_DIR = Path(__file__).parent
 TASKS = {"default": {"BACKEND": BACKEND, "OPTIONS": {"path": BASE_DIR / "real.db"}}}
 """
 
-CASES = """
+APPS = """
 from concurrent.futures import ThreadPoolExecutor
 from unittest import TestCase
 
@@ -59,8 +59,9 @@ def create_app(**later):
     buquet.init_app(app)
     app.config.update(later)
     return app
+"""
 
-
+TESTS = """
 class TestUnchangedSettings(SimpleTestCase):
     @classmethod
     def setUpClass(cls):
@@ -157,6 +158,8 @@ def test_the_fixture(buquet_queue):
     TestHooks().test_a_plain_test()
 """
 
+CASES = APPS + TESTS
+
 
 HOOKS = """
 from buquet.contrib.django import get_queue
@@ -235,6 +238,7 @@ def test_the_real_queue_is_used(tmp_path: Path, arguments: list[str], settings: 
 
 
 SERVER = """
+import doctest
 import sys
 import pytest
 from test_cases import *
@@ -249,7 +253,7 @@ print(len(view() + ThreadPoolExecutor().submit(view).result()), "submits")
 
 
 def test_outside_of_tests_no_submit_reads_the_frames_of_other_threads(tmp_path: Path) -> None:
-    assert python(tmp_path, "-c", SERVER) == "6 submits\n"
+    assert python(tmp_path, "-c", SERVER, cases=APPS) == "6 submits\n"
 
 
 IN_A_THREAD = """
@@ -277,6 +281,10 @@ RUNNERS = {
     "unittest": "import unittest; unittest.main('test_cases')",
     "nose2": "import nose2; nose2.main(module='test_cases')",
     "pytest without the plugin": "import pytest; pytest.main(['-s'])",
+    "a custom runner": (
+        "import test_cases, unittest; "
+        "unittest.TestSuite([test_cases.Test('test')]).run(unittest.TestResult())"
+    ),
     "another runner in Django's environment": (
         "import django.test.utils, test_cases, unittest; "
         "django.test.utils.setup_test_environment(); "
