@@ -256,9 +256,10 @@ def test_outside_of_tests_no_submit_reads_the_frames_of_other_threads(tmp_path: 
     assert python(tmp_path, "-c", SERVER, cases=APPS) == "6 submits\n"
 
 
+# The test is a function: a `TestCase` would reveal the test run under every runner.
 IN_A_THREAD = """
+import unittest
 from concurrent.futures import ThreadPoolExecutor
-from unittest import TestCase
 
 import django
 
@@ -267,11 +268,14 @@ django.setup()
 from tests.contrib.django_site.shop.tasks import thumbnail
 
 
-class Test(TestCase):
-    def test(self):
-        with ThreadPoolExecutor() as pool:
-            pool.submit(thumbnail.submit, 1).result()
-        print("Submitted:", thumbnail.submit(1).status)
+def test():
+    with ThreadPoolExecutor() as pool:
+        pool.submit(thumbnail.submit, 1).result()
+    print("Submitted:", thumbnail.submit(1).status)
+
+
+def load_tests(*_):
+    return unittest.TestSuite([unittest.FunctionTestCase(test)])
 """
 
 MANAGE = "from django.core.management import execute_from_command_line as run; run(['', 'test'])"
@@ -282,13 +286,14 @@ RUNNERS = {
     "nose2": "import nose2; nose2.main(module='test_cases')",
     "pytest without the plugin": "import pytest; pytest.main(['-s'])",
     "a custom runner": (
-        "import test_cases, unittest; "
-        "unittest.TestSuite([test_cases.Test('test')]).run(unittest.TestResult())"
+        "import test_cases, unittest\n"
+        "class Test(unittest.TestCase): test = staticmethod(test_cases.test)\n"
+        "unittest.TestSuite([Test('test')]).run(unittest.TestResult())"
     ),
     "another runner in Django's environment": (
-        "import django.test.utils, test_cases, unittest; "
+        "import django.test.utils, test_cases; "
         "django.test.utils.setup_test_environment(); "
-        "unittest.TestSuite([test_cases.Test('test')]).debug()"
+        "test_cases.load_tests().debug()"
     ),
 }
 
