@@ -14,6 +14,7 @@ import pytest
 from django.core.management import call_command
 
 from buquet import TaskStatus, connect
+from buquet.core.schedule import RUN_AUTHOR_PREFIX
 from tests.docs.reading import ROOT, blocks, shown
 from tests.support.s3_servers import S3Server
 
@@ -66,7 +67,11 @@ def test_the_site_of_the_page_does_what_the_page_says(
     assert [line for line in printed if line in shown("\n".join(steps))] == ["pending", "READY"]
     assert {"Hello Ann", "Hello Bob", "Hello Cleo"} <= set(printed)
     with connect(path=tmp_path / "queue.db") as queue:
-        assert [task.status for task in queue.list()] == [TaskStatus.COMPLETED] * 4
+        # The test may run when a schedule of the page is due.
+        submitted = [
+            task for task in queue.list() if not task.history[0].by.startswith(RUN_AUTHOR_PREFIX)
+        ]
+        assert [task.status for task in submitted] == [TaskStatus.COMPLETED] * 4
     with connect(deployed, endpoint_url=moto.endpoint) as queue:
         schedules = {each.name for each in queue.schedules}
         assert schedules == {"shop.tasks.clear_sessions", "shop.tasks.export"}

@@ -262,7 +262,7 @@ def test_schedules_are_saved_listed_and_changed(
     assert "There are no schedules" in capsys.readouterr().err
 
     (line,) = run("buquet_schedule", "sync")
-    assert line == "nightly\tshop.report\tnext at 2030-01-02T03:00:00.000000Z\tUTC"
+    assert line == "nightly\tshop.report\tnext at 2100-01-01T03:00:00.000000Z\tUTC"
     assert run("buquet_schedule", "disable", "nightly") == ["nightly\tshop.report\tdisabled\tUTC"]
     (task_id,) = run("buquet_schedule", "trigger", "nightly")
     assert queue.get(task_id).task_type == "shop.report"

@@ -21,14 +21,18 @@ from buquet.contrib.flask import Buquet
 from tests.docs.reading import ROOT, blocks
 
 SHOP = """
+from datetime import UTC, datetime
+
 from flask import Flask, current_app
 
 from buquet.contrib.flask import Buquet
 
+FAR_FUTURE = datetime(2100, 1, 1, tzinfo=UTC)  # the test may run at three
+
 buquet = Buquet()
 
 
-@buquet.periodic("0 3 * * *", name="nightly", arguments={"name": "all"})
+@buquet.periodic("0 3 * * *", name="nightly", arguments={"name": "all"}, starts_at=FAR_FUTURE)
 @buquet.task("greet")
 def greet(name):
     return f"{current_app.config['GREETING']} {name}"

@@ -160,13 +160,16 @@ def test_the_workers_of_a_site_do_all_that_its_page_says(name: str, tmp_path: Pa
 
         check_that_only_its_visitor_sees_and_cancels_a_task(visitor, queue)
 
-        queue.schedules.trigger("nightly")
-        assert done("nightly").status == "completed"
+        queue.schedules.disable("nightly")  # the test may run at three
+        due_runs = queue.wait([task.id for task in queue.list(task_type="nightly")], timeout=60)
+        extra_mails = sum(run.status == "completed" for run in due_runs)
+        triggered = queue.schedules.trigger("nightly")
+        assert queue.wait(triggered.id, timeout=60).status == "completed"
         assert done("tell_board").status == "completed"
 
     mails = [path.read_text() for path in (site / "mail").rglob("*") if path.is_file()]
     subjects = [re.findall("^Subject: (.*)$", mail, re.MULTILINE) for mail in mails]
-    assert len(subjects) == 4  # a hook reports the late reminder
+    assert len(subjects) == 4 + extra_mails  # a hook reports the late reminder
     assert ["Soon: Chess"] in subjects
 
 

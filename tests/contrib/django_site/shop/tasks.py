@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import django
@@ -14,6 +14,7 @@ from buquet.contrib.django import tasks
 from buquet.contrib.django.site import HAS_DJANGO_TASKS
 
 DONE: list[Any] = []
+FAR_FUTURE = datetime(2100, 1, 1, tzinfo=UTC)  # a test on the real clock may run at three
 
 
 class NoStock(Exception):
@@ -30,7 +31,7 @@ def render(template: str) -> None:
     DONE.append(render_to_string(template))
 
 
-@tasks.periodic("0 3 * * *", name="nightly", timezone="UTC")
+@tasks.periodic("0 3 * * *", name="nightly", timezone="UTC", starts_at=FAR_FUTURE)
 @tasks.task("shop.report")
 def report() -> None:
     DONE.append("report")
