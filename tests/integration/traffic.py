@@ -165,7 +165,8 @@ class Traffic:
 
     @property
     def acknowledged(self) -> dict[str, int]:
-        return {k: v for each in self.producers for k, v in each.acknowledged.items()}
+        # Copies, since the producers may still be submitting.
+        return {k: v for each in self.producers for k, v in each.acknowledged.copy().items()}
 
     @property
     def lone(self) -> int:
@@ -175,7 +176,7 @@ class Traffic:
 
     @property
     def unclear(self) -> set[str]:
-        return {task_id for each in self.producers for task_id in each.unclear}
+        return {task_id for each in self.producers for task_id in each.unclear.copy()}
 
     @property
     def refused(self) -> int:
