@@ -202,7 +202,8 @@ class _AlwaysEnabledLogger(logging.Logger):
 
 
 def _keep_our_loggers_enabled() -> None:
-    for name, found in logging.root.manager.loggerDict.items():
+    loggers = logging.root.manager.loggerDict.copy()  # another thread may add a logger
+    for name, found in loggers.items():
         if type(found) is logging.Logger and f"{name}.".startswith("buquet."):
             found.__class__ = _AlwaysEnabledLogger
 

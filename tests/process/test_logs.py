@@ -196,3 +196,24 @@ def test_a_record_that_a_handler_below_the_root_has_shown_is_not_shown_again(
 
     shown = capfd.readouterr().err
     assert (shown.count("for both"), shown.count("for the file")) == (1, 1)
+
+
+def test_logging_is_set_up_while_another_thread_creates_loggers(capfd, monkeypatch):
+    manager = logging.root.manager
+    monkeypatch.setattr(manager, "loggerDict", manager.loggerDict.copy())
+
+    def create_logger(frame, event, argument):
+        """Stand in for a thread that gets its turn at every call outside the lock of `logging`."""
+        if frame.f_globals["__name__"] == log_to_stderr.__module__ and event == "c_call":
+            logging.getLogger(f"library{len(manager.loggerDict)}")
+
+    profiler = sys.getprofile()
+    with root_logger():
+        sys.setprofile(create_logger)
+        try:
+            log_to_stderr(debug=False)
+        finally:
+            sys.setprofile(profiler)
+        logging.getLogger("buquet").warning("started")
+
+    assert "started" in capfd.readouterr().err
