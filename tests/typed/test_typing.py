@@ -10,7 +10,6 @@ import sys
 from pathlib import Path
 
 import pytest
-from mypy import api
 
 from tests.typed import consumer, mistakes
 
@@ -39,10 +38,12 @@ def test_a_type_checker_finds_each_mistake_and_nothing_else() -> None:
     modules = [f"--module={module.__name__}" for module in (consumer, mistakes)]
     cache = Path(__file__).parents[2] / ".mypy_cache" / "typed"  # other options would void it
     options = ["--config-file=", "--strict", "--follow-imports=silent", f"--cache-dir={cache}"]
-    found, problem, _ = api.run([*options, *modules])
-    reported = re.findall(r"(\w+)\.py:(\d+): error: .*\[(.*)\]", found)
+    # In this process, mypy would raise the recursion limit for all later tests.
+    command = [sys.executable, "-m", "mypy", *options, *modules]
+    run = subprocess.run(command, capture_output=True, text=True, check=False)
+    reported = re.findall(r"(\w+)\.py:(\d+): error: .*\[(.*)\]", run.stdout)
 
-    assert not problem
+    assert not run.stderr
     assert {(name, int(number), code) for name, number, code in reported} == wrong()
 
 
