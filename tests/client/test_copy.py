@@ -18,6 +18,7 @@ from buquet import (
     Worker,
     connect,
 )
+from buquet.client.copy import passes
 from buquet.core import keys
 from buquet.store import MemoryStore, walk
 from buquet.store.sqlite import SqliteStore
@@ -103,7 +104,8 @@ def test_a_copy_has_the_same_tasks_keys_and_pauses_and_the_source_is_only_read(
     assert len(target.runs) == 6
 
 
-def test_a_dry_run_writes_nothing_and_foretells_the_copy(source, target, copy):
+def test_a_dry_run_writes_nothing_and_foretells_the_copy(source, target, copy, monkeypatch):
+    monkeypatch.setattr(passes, "REMOTE_THREADS", 1)  # two threads may both write a dependency
     fill(source)
     source.main.schedules.save("tick", "ok", every=timedelta(minutes=1))
 

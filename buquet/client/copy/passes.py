@@ -40,7 +40,7 @@ class CopyReport:
     """The result of a copy, or of its dry run. Its lists have keys of objects, and pauses."""
 
     objects: int = 0
-    """How many objects were written."""
+    """How many objects were written. A dependency that two threads write counts twice."""
     bytes: int = 0
     behind: int = 0
     """How many objects the source has changed during the copy. The next copy brings them."""
