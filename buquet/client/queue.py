@@ -32,7 +32,7 @@ from buquet.core import keys
 from buquet.core.commit import task_in
 from buquet.core.model import Revision, Task
 from buquet.core.records import Pause, Progress, WorkerRecord
-from buquet.core.times import Duration
+from buquet.core.times import Duration, later
 from buquet.errors import CannotReplay, ConfigurationError, InvalidOptions
 from buquet.events import lazy_metrics
 from buquet.events.hooks import HookRunner
@@ -40,7 +40,7 @@ from buquet.events.reporter import Reporter
 from buquet.handlers import resolve
 from buquet.handlers.hooks import Hook, register, register_middleware
 from buquet.handlers.options import CommonOptions, Deadline, SubmitOptions
-from buquet.ledger.control import pause_names
+from buquet.ledger.control import pause_duration, pause_names
 from buquet.ledger.ledger import Ledger
 from buquet.store import Store, open_store
 from buquet.store.base import with_defaults
@@ -651,19 +651,29 @@ class Queue:
         task_type: str | None = None,
         *,
         queue_name: str | Iterable[str] | None = None,
+        duration: Duration | None = None,
         by: str | None = None,
     ) -> None:
-        """Keep workers from starting tasks of a type, a named queue or any type, until `resume`.
+        """Keep workers from starting tasks of a type, a named queue or any type.
 
-        They notice within seconds. Running tasks continue, and deadlines still apply.
+        The pause lasts until `resume`, or for `duration`. It never shortens a pause that is there,
+        and a duration of 0 does nothing.
+
+        Workers notice within seconds. Running tasks continue, and deadlines still apply.
         To pause one function of a Django queue, pass its dotted path. Workers of 0.3 and earlier
         ignore the pause of a named queue.
 
         Raises:
-            InvalidOptions: if it is no task type or queue name, or if both are given.
+            InvalidOptions: if it is no task type or queue name, if both are given, or if `duration`
+                is negative or no duration.
         """
         names = pause_names(task_type, queue_name)
-        self.ledger.control.pause(names, Pause(self.now(), by or self.ledger.by))
+        span = None if duration is None else pause_duration(duration)
+        if span == timedelta(0):
+            return
+        now = self.now()
+        until = None if span is None else later(now, span, what="duration")
+        self.ledger.control.pause(names, Pause(now, by or self.ledger.by, until=until))
 
     @with_shared_deadline
     def resume(

@@ -11,7 +11,7 @@ from attrs import evolve, field, frozen
 
 from buquet.core.index import MIN_PRUNE_AGE
 from buquet.core.model import KEPT_TASKS_PER_KEY, Batch, Task
-from buquet.core.records import Control
+from buquet.core.records import Control, Pause, end_of
 from buquet.core.schedule import RUN_AUTHOR_PREFIX, Schedule
 from buquet.core.times import require_timezone
 
@@ -82,6 +82,16 @@ def compare_versions(key: str, source: str | None, target: str | None, last: Cop
     if source == last.versions.get(key):
         return Verdict.NEWER
     return Verdict.CONFLICT
+
+
+def resolve_pause_conflict(source: Pause | None, target: Pause | None) -> Verdict:
+    """Choose the longer of two pauses that both sides have changed. None means absent.
+
+    Handlers pause both sides by themselves, so a conflict would fail copies without any mistake.
+    """
+    if source is None:
+        return Verdict.NEWER
+    return Verdict.COPY if target is None or end_of(source) > end_of(target) else Verdict.NEWER
 
 
 def merge_control(source: Control, target: Control, names: Collection[str]) -> Control:

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Collection, Iterable, Mapping
-from datetime import datetime
+from datetime import datetime, timedelta
 from operator import attrgetter
 from typing import Any
 
@@ -25,6 +26,10 @@ contains a space, so older workers never mistake it for one."""
 
 MAX_CANCEL_NOTES = 20
 """How many cancel notes `Control` keeps. A worker that has missed more reads all its batches."""
+
+MAX_PAUSE_SHORTFALL = timedelta(seconds=1)
+"""A stored pause that ends at most this much earlier than a new one stands for both. Handlers that
+meet the same error pause within moments, and would otherwise each write, and race for it."""
 
 DEFAULT_QUEUE = "default"
 
@@ -123,11 +128,33 @@ class WorkerRecord:
 @public
 @frozen
 class Pause:
-    """When a task type or a named queue was paused, and by whom."""
+    """When a task type or a named queue was paused, by whom, and until when."""
 
     since: datetime = field(validator=require_timezone)
     by: str
+    until: datetime | None = field(default=None, kw_only=True, validator=require_timezone)
+    """When the pause ends by itself; None if it lasts until `resume`."""
     extra: Mapping[str, Any] = field(factory=dict, repr=False)
+
+
+def end_of(pause: Pause) -> float:
+    """Return when a pause ends, in epoch seconds; infinite if it lasts until `resume`."""
+    return pause.until.timestamp() if pause.until else math.inf
+
+
+def pause_ends(paused: Mapping[str, Pause]) -> dict[str, datetime]:
+    """Return the end of each pause that has one, by the pause's name."""
+    return {name: pause.until for name, pause in paused.items() if pause.until}
+
+
+def longer_pause(stored: Pause, new: Pause) -> Pause:
+    """Return a stored pause, extended to the end of a new one if that lasts longer."""
+    shortfall = timedelta(0)
+    if new.until:  # a second would be too much of a short pause
+        shortfall = min(MAX_PAUSE_SHORTFALL, (new.until - new.since) / 10)
+    if end_of(stored) >= end_of(new) - shortfall.total_seconds():
+        return stored
+    return evolve(stored, by=new.by, until=new.until)
 
 
 @frozen
@@ -150,6 +177,18 @@ class Control:
     """How often workers were asked to list the whole index. Otherwise they would take up to an hour
     to find an entry that was copied or restored, since it lies in the past."""
     extra: Mapping[str, Any] = field(factory=dict, repr=False)
+
+    def with_pause(self, names: Iterable[str], pause: Pause) -> Control:
+        """Return this state with each name paused. No pause that is there gets shorter."""
+        paused = dict.fromkeys(names, pause)
+        for name, stored in self.paused.items():
+            paused[name] = longer_pause(stored, pause) if name in paused else stored
+        return evolve(self, paused=paused)
+
+    def without_ended_pauses(self, now: datetime) -> Control:
+        """Return this state without the pauses whose time is up."""
+        left = {name: each for name, each in self.paused.items() if end_of(each) > now.timestamp()}
+        return evolve(self, paused=left)
 
     def with_cancel_notes(self, batch_ids: Collection[str]) -> Control:
         """Return this state with a note for each batch, and without the oldest notes."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from datetime import datetime
 from functools import partial
 
 from buquet.client.query.stats import Counts, Stats, old_workers_warning, total, total_late
@@ -64,7 +65,7 @@ def overview(view: View) -> Page:
     return Page(
         title="Overview",
         body=markup(
-            _all_paused_banner(view) if is_paused else None,
+            _all_paused_banner(view, found) if is_paused else None,
             _summary_tiles(view, found),
             chart(found.ended, has_stored_ends=found.has_stored_ends),
             _queue_table(view, found) if stats.has_named_queues else None,
@@ -95,9 +96,18 @@ def _bulk_pause_form(view: View, found: QueueSnapshot) -> Markup | None:
     return view.form(hidden_field("do", "pause"), buttons, to="pause")
 
 
-def _all_paused_banner(view: View) -> Markup:
+def _all_paused_banner(view: View, found: QueueSnapshot) -> Markup:
+    end = found.stats.paused_until.get(ALL_TASK_TYPES)
+    until = f" until {texts.when(end, found.now)}" if end else ""
     resume = view.form(hidden_field("do", "resume"), button("Resume all"), to="pause")
-    return tag.div("Everything is paused: workers start no tasks.", resume, class_="warning")
+    keep = view.form(hidden_field("do", "pause"), button("Keep paused"), to="pause")
+    text = f"Everything is paused{until}: workers start no tasks."
+    return tag.div(text, resume, keep if end else None, class_="warning")
+
+
+def _paused_badge(end: datetime | None, now: datetime) -> Markup:
+    ends = tag.div("resumes ", ago(end, now), class_="note") if end else None
+    return markup(badge("paused"), ends)
 
 
 def _queue_table(view: View, found: QueueSnapshot) -> Markup:
@@ -108,11 +118,12 @@ def _queue_table(view: View, found: QueueSnapshot) -> Markup:
 
     def row(name: str, counts: Counts) -> tuple[object, ...]:
         is_paused = QUEUE_PAUSE_PREFIX + name in stats.paused
+        end = stats.paused_until.get(QUEUE_PAUSE_PREFIX + name)
         text = widgets.with_wrap_points(name)
         link = view.link_to_list(text, queue=name) if name in known else text
-        label = tag.div(link, badge("paused") if is_paused else None)
+        label = tag.div(link, _paused_badge(end, found.now) if is_paused else None)
         numbers = _count_cells(view, found, counts, queue=name)
-        return label, *numbers, _pause_form(view, "queue", name, is_paused=is_paused)
+        return label, *numbers, _pause_forms(view, stats, "queue", name)
 
     alive = (each for each in found.workers if not each.is_lapsed_at(found.now))
     has_pauses = any(key.startswith(QUEUE_PAUSE_PREFIX) for key in stats.paused)
@@ -166,8 +177,8 @@ def _type_row(view: View, found: QueueSnapshot, counts: Counts) -> tuple[object,
         caption = QUEUE_PAUSE_PREFIX + (stats.queue_of(counts.task_type) or "not known")
     label = tag.div(
         view.link_to_list(widgets.with_wrap_points(name), type=name),
-        badge("paused") if stats.is_paused(counts) else None,
         tag.span("no worker", class_="badge paused") if is_unserved else None,
+        _paused_badge(stats.pause_end(counts), found.now) if stats.is_paused(counts) else None,
         tag.div(caption, class_="note") if caption else None,
     )
     chosen = {"type": name}
@@ -176,7 +187,7 @@ def _type_row(view: View, found: QueueSnapshot, counts: Counts) -> tuple[object,
     if queue_name and has_row_per_queue:
         chosen["queue"] = queue_name
     numbers = _count_cells(view, found, counts, **chosen)
-    return label, *numbers, _pause_form(view, "type", name, is_paused=name in stats.paused)
+    return label, *numbers, _pause_forms(view, stats, "type", name)
 
 
 def _count_cells(view: View, found: QueueSnapshot, counts: Counts, **chosen: str) -> list[object]:
@@ -200,12 +211,19 @@ def _count_cells(view: View, found: QueueSnapshot, counts: Counts, **chosen: str
     ]
 
 
-def _pause_form(view: View, field: str, name: str, *, is_paused: bool) -> Markup | None:
-    do = "resume" if is_paused else "pause"
-    prefix = QUEUE_PAUSE_PREFIX if field == "queue" else ""
-    label = f"{do.capitalize()} {prefix}{name}"
-    submit = button(do.capitalize(), aria_label=label)
-    return view.form(hidden_field(field, name), hidden_field("do", do), submit, to="pause")
+def _pause_forms(view: View, stats: Stats, field: str, name: str) -> Markup | None:
+    """Return the buttons of a type or a queue. `field` says which of the two it is."""
+    pause_name = QUEUE_PAUSE_PREFIX + name if field == "queue" else name
+
+    def form(do: str, text: str) -> Markup | None:
+        submit = button(text, aria_label=f"{text} {pause_name}")
+        return view.form(hidden_field(field, name), hidden_field("do", do), submit, to="pause")
+
+    if pause_name not in stats.paused:
+        return form("pause", "Pause")
+    # Handlers may renew a short pause for hours, and an operator must be able to make it last.
+    keep = form("pause", "Keep paused") if pause_name in stats.paused_until else None
+    return markup(form("resume", "Resume"), keep)
 
 
 def _limit_table(view: View, stats: Stats) -> Markup:

@@ -4,12 +4,21 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Collection, Iterable, Sequence
+from datetime import timedelta
 from functools import cache, partial
 
 from attrs import evolve
 
 from buquet.core import codec, keys
-from buquet.core.records import ALL_TASK_TYPES, QUEUE_PAUSE_PREFIX, Control, Pause, queue_names
+from buquet.core.records import (
+    ALL_TASK_TYPES,
+    QUEUE_PAUSE_PREFIX,
+    Control,
+    Pause,
+    pause_ends,
+    queue_names,
+)
+from buquet.core.times import Duration, format_seconds, seconds
 from buquet.errors import InvalidOptions, StoreError, StoreUnavailable
 from buquet.ledger.compare_and_set import PacedTries
 from buquet.ledger.shared_records import read_record, write_record
@@ -32,13 +41,37 @@ class ControlRecord:
         self.last = Control()
         """The result of the latest `read`, by any thread. A worker may not have acted on it yet:
         what it has acted on is `Heartbeat.control`."""
+        self.own_pause_changes = 0
+        """How often this process has paused or resumed something. Its workers watch the count,
+        since a task that has paused its type must not be followed by more that fail."""
         self._warn_once = cache(logger.warning)  # a busy worker reads several times a second
 
     def read(self) -> Control:
-        """Read `control.json`, and remember the result in `self.last`."""
-        control, _ = self._read()
+        """Read `control.json` without its ended pauses, and remember the result in `self.last`."""
+        stored, _ = self._read()
+        control = self._without_ended_pauses(stored)
         self.last = control
         return control
+
+    def read_and_tidy(self) -> Control:
+        """Do as `read`, and remove the ended pauses from the store too.
+
+        Version 0.6 does not know that a pause can end, and would obey it for ever.
+        """
+        stored, etag = self._read()
+        control = self._without_ended_pauses(stored)
+        self.last = control
+        if control != stored:
+            try:  # one try will do, since the winner of a race or the next read removes them
+                write_record(self._store, KEY, control, etag, self._tries)
+            except StoreError as error:
+                logger.debug("Could not remove a pause that has ended: %s", error)
+        return control
+
+    def _without_ended_pauses(self, control: Control) -> Control:
+        if not pause_ends(control.paused):
+            return control
+        return control.without_ended_pauses(self._store.now())
 
     def _read(self) -> tuple[Control, str | None]:
         control, etag = read_record(
@@ -56,7 +89,7 @@ class ControlRecord:
         """Apply `edit` to `control.json`, and return the result. Retry if another write wins."""
         for _ in self._tries(MAX_TRIES):
             old, etag = self._read()
-            new = edit(old)
+            new = edit(self._without_ended_pauses(old))
             if new == old or write_record(self._store, KEY, new, etag, self._tries):
                 return new
         raise StoreUnavailable(f"Other processes keep changing {KEY!r}. Nothing was changed.")
@@ -64,9 +97,9 @@ class ControlRecord:
     def pause(self, names: Sequence[str], pause: Pause) -> None:
         """Pause each of `names`: a task type, `queue NAME`, or `*` for all.
 
-        One that is already paused keeps its original time and author.
+        A name that is already paused for as long keeps its time and author.
         """
-        self.change(lambda old: evolve(old, paused={**dict.fromkeys(names, pause), **old.paused}))
+        self._change_pauses(lambda old: old.with_pause(names, pause))
 
     def resume(self, names: Sequence[str]) -> None:
         """Resume each of `names`: a task type, `queue NAME`, or `*`.
@@ -83,11 +116,19 @@ class ControlRecord:
             left = {key: each for key, each in old.paused.items() if key not in names}
             return evolve(old, paused=left)
 
-        self.change(edit)
+        self._change_pauses(edit)
 
     def resume_all(self) -> None:
         """End all pauses."""
-        self.change(lambda old: evolve(old, paused={}))
+        self._change_pauses(lambda old: evolve(old, paused={}))
+
+    def _change_pauses(self, edit: Callable[[Control], Control]) -> None:
+        self.change(edit)
+        self.note_own_pause_change()
+
+    def note_own_pause_change(self) -> None:
+        """Make the workers of this process read the pauses before they start another task."""
+        self.own_pause_changes += 1
 
     def note_cancels(self, batch_ids: Collection[str]) -> None:
         """Tell workers that running tasks of these batches were cancelled. Errors are logged."""
@@ -118,3 +159,14 @@ def pause_names(task_type: str | None, queue_name: str | Iterable[str] | None) -
     return [
         ALL_TASK_TYPES if task_type in (None, ALL_TASK_TYPES) else keys.check_task_type(task_type)
     ]
+
+
+def pause_duration(given: Duration) -> timedelta:
+    """Validate the option `duration` of a pause."""
+    span = seconds(given, what="duration")
+    if span < timedelta(0):
+        raise InvalidOptions(
+            f"duration must be 0 or more, not {format_seconds(span.total_seconds())}. "
+            "To end a pause, resume it."
+        )
+    return span

@@ -150,6 +150,8 @@ class _AttemptServer:
     def _run_next(self) -> bool:
         if (claim := self._claims.get()) is None:
             return False
+        control = self._parts.queue.ledger.control
+        pause_changes = control.own_pause_changes
         os.setpgid(0, 0)
         finished = own_context().run(self._run_attempt, claim)
         os.setpgid(0, self._idle_group)
@@ -158,7 +160,12 @@ class _AttemptServer:
             self._claim = None
         if claim.progress:  # the listener may not have sent the last report
             self._channel.send(claim.progress)
-        self._channel.send(evolve(finished, has_leftover_processes=_group_has_processes(self._pid)))
+        finished = evolve(
+            finished,
+            has_leftover_processes=_group_has_processes(self._pid),
+            has_changed_pauses=control.own_pause_changes != pause_changes,
+        )
+        self._channel.send(finished)
         return True
 
     def _restore_process_state(self) -> None:

@@ -88,6 +88,7 @@ class Heartbeat:
     """The tasks that have ended most recently, for the worker's record. Listings of recent tasks
     use them, since a completed task has no index entry."""
     _control_fresh_until: float = field(default=-math.inf, init=False)
+    _own_pause_changes_read: int = field(default=0, init=False)
     _etag: str | None = field(default=None, init=False)
     _has_lapsed: bool = field(default=False, init=False)
     _is_stopped: bool = field(default=False, init=False)
@@ -181,15 +182,28 @@ class Heartbeat:
                 if now >= self._control_fresh_until:
                     self._read_control(logging.DEBUG)  # or an outage would flood the log
 
+    def read_own_pauses(self) -> None:
+        """Read the control record if this process has paused or resumed since the last read.
+
+        Any thread may call this. It waits for a read that is under way.
+        """
+        control = self._ledger.control
+        if control.own_pause_changes != self._own_pause_changes_read:
+            with taking_turns(self):
+                if control.own_pause_changes != self._own_pause_changes_read:
+                    self._read_control(logging.DEBUG)
+
     def read_control_now(self) -> None:
         """Read the control record even if its copy is fresh, and warn if that fails."""
         with taking_turns(self):
             self._read_control(logging.WARNING)
 
     def _read_control(self, error_level: int) -> None:
+        # Counted first, since the read may miss a change that is made meanwhile.
+        own_pause_changes = self._ledger.control.own_pause_changes
         try:
             before = self.control
-            self.control = self._ledger.control.read()
+            self.control = self._ledger.control.read_and_tidy()
             self._claims.control_read(self.control, before)
         except BuquetError as error:  # the lease is renewed all the same
             logger.log(
@@ -197,6 +211,7 @@ class Heartbeat:
                 "Could not read the pause state; keeping the last known state: %s",
                 error,
             )
+        self._own_pause_changes_read = own_pause_changes
         self._control_fresh_until = self._ledger.store.clock.monotonic() + self._control_gap
 
     @property

@@ -12,7 +12,7 @@ from buquet.core import index
 from buquet.core.calls import kind_of
 from buquet.core.keys import Entry
 from buquet.core.model import Batch, Task, TaskStatus
-from buquet.core.records import ALL_TASK_TYPES, QUEUE_PAUSE_PREFIX
+from buquet.core.records import ALL_TASK_TYPES, QUEUE_PAUSE_PREFIX, Pause, end_of
 from buquet.core.slots import LimitRecord
 from buquet.handlers.handler import Handler
 from buquet.handlers.limit import Limit
@@ -49,6 +49,12 @@ def is_paused(kind: str, paused: Collection[str], handlers: Mapping[str, Handler
     if of_type:  # a task of a Django function stays in the queue to which it was submitted
         pauses.append(QUEUE_PAUSE_PREFIX + of_type.queue_name)
     return any(each in paused for each in pauses)
+
+
+def paused_until(kind: str, paused: Mapping[str, Pause], handlers: Mapping[str, Handler]) -> float:
+    """Return when the last pause of a kind of tasks ends, in epoch seconds; 0 if there is none."""
+    ends = (end_of(pause) for name, pause in paused.items() if is_paused(kind, [name], handlers))
+    return max(ends, default=0.0)
 
 
 class MayStartVerdict(NamedTuple):

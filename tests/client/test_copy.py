@@ -317,6 +317,44 @@ def test_pauses_and_schedules_follow_the_side_that_has_changed_them(source, targ
     assert report.conflicts == copy().conflicts == ["schedules/both.json"]
 
 
+def test_a_pause_ends_at_the_same_time_in_the_target_and_that_is_no_deletion(source, target, copy):
+    source.main.pause("ok", duration=90)
+    copy()
+    assert target.main.paused() == source.main.paused() != {}
+
+    report = copy()
+
+    assert (target.main.paused(), problems(report)) == ({}, CopyReport())
+
+
+@pytest.mark.parametrize(
+    ("in_source", "in_target", "winner"),
+    [
+        (900, 0, "source"),
+        (None, 0, "source"),
+        (None, 900, "source"),
+        (1200, 900, "source"),
+        (900, 1200, "target"),
+        (900, None, "target"),
+        (0, 900, "target"),
+    ],
+)
+@pytest.mark.parametrize("copied", [90, 300], ids=["ended", "lasts"])
+def test_of_two_changed_pauses_the_longer_wins(
+    source, target, copy, copied, in_source, in_target, winner
+):
+    source.main.pause("ok", duration=copied)
+    copy()
+    source.clock.advance(minutes=1)
+    source.main.pause("ok", duration=in_source)
+    target.main.pause("ok", duration=in_target)
+    longer = (source if winner == "source" else target).main.paused()
+
+    report = copy()
+
+    assert (target.main.paused(), report.conflicts) == (longer, [])
+
+
 def test_a_rate_goes_on_and_slots_and_workers_stay_behind(source, target, copy):
     def make_worker(side, handler):
         worker = Worker(side.main, check=False)

@@ -208,3 +208,22 @@ def test_a_call_that_the_code_does_not_know_waits_for_newer_code(app):
 
     waits = app.keeps("a task waits for newer code")
     assert (task.status, task.attempt) == (("pending", 0) if waits else ("failed", 1))
+
+
+@over(submit=["many"], run=RUN)
+def test_no_task_starts_after_a_handler_has_paused_its_function(app):
+    app.deploy(
+        """
+        context.queue.pause(context.task.name, duration=600)
+        raise RescheduleError(600)
+        """
+    )
+    app.serve(threads=1)
+    submitted = app.queue.submit_many([app.prepare({"n": n}) for n in range(5)])
+    if app.runs == "drain":
+        app.worker.drain()
+    elif app.runs != "immediate":
+        app.worker.run(burst=True)
+
+    assert sum(app.queue.get(task.id).reschedule_count for task in submitted) == 1
+    assert list(app.queue.paused()) == [app.name]

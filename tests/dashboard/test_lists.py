@@ -296,6 +296,28 @@ def test_types_are_paused_and_resumed(browser: Browser, queue: Queue) -> None:
     assert not queue.paused()
 
 
+@pytest.mark.parametrize(
+    ("scope", "field", "told"),
+    [
+        ({"task_type": "mail"}, [("type", "mail")], "resumes in 5m"),
+        ({"queue_name": "bulk"}, [("queue", "bulk")], "resumes in 5m"),
+        ({}, [], "Everything is paused until"),
+    ],
+)
+def test_a_pause_shows_its_end_and_can_be_made_to_last(browser, queue, scope, field, told):
+    queue.pause(**scope, duration=300)
+    page = " ".join(browser.open("/queue").text.split())
+    assert told in page
+    assert "Keep paused" in page
+
+    browser.post("/queue/pause", [("do", "pause"), *field])
+
+    page = " ".join(browser.open("/queue").text.split())
+    assert told not in page
+    assert "Keep paused" not in page
+    assert [pause.until for pause in queue.paused().values()] == [None]
+
+
 def test_a_form_that_was_cut_off_pauses_nothing(browser: Browser, queue: Queue) -> None:
     assert browser.post("/queue/pause").status == 400
     assert browser.post("/queue/pause", [("do", "paus")]).status == 400

@@ -269,6 +269,29 @@ def test_a_blocked_queue_is_never_due_and_its_batches_are_not_read(fleet, cron):
     assert fleet.calls["get"] < 15
 
 
+@pytest.mark.parametrize(
+    ("task_type", "delay", "all_for", "due_in"),
+    [
+        ("other", 0, 0, 600),
+        ("other", 900, 0, 900),
+        ("other", 0, 700, 700),
+        ("other", 0, None, None),
+        ("unknown", 0, 0, None),
+    ],
+)
+def test_a_paused_task_is_due_when_its_last_pause_ends(
+    fleet, cron, task_type, delay, all_for, due_in
+):
+    fleet.queue.pause(task_type, duration=600)
+    fleet.queue.pause(duration=all_for)
+    fleet.queue.submit(task_type, 0, delay=delay)
+    begun = fleet.queue.now()
+
+    due_at = cron.run().next_due_at
+
+    assert (due_at and round((due_at - begun).total_seconds())) == due_in
+
+
 def test_a_burst_comes_in_time_to_plan_a_run_that_would_be_skipped(fleet, cron):
     fleet.queue.schedules.save("report", "work", 0, cron="30 * * * *", catch_up="none")
     end, bursts = fleet.engine.time + 3 * HOUR, 0
@@ -346,8 +369,8 @@ def fill(fleet, chance):
         every, now = chance.uniform(100, 1500), queue.now()
         ends_at = now + timedelta(seconds=every * 3.5)
         queue.schedules.save("report", "work", 0, every=every, ends_at=ends_at)
-    if chance.random() < 0.4:
-        queue.pause("other")
+    if (draw := chance.random()) < 0.4:
+        queue.pause("other", duration=draw * 10_000 if draw < 0.2 else None)
     if chance.random() < 0.5:  # a worker dies, perhaps between two writes
         doomed = Cron(fleet, lease=chance.choice([20, 300]))
         doomed.start()

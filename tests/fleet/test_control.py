@@ -87,6 +87,61 @@ def test_no_task_starts_soon_after_a_pause_and_all_do_after_a_resume(fleet, with
     assert len(fleet.waits) > started
 
 
+@pytest.mark.parametrize("workers", [1, 4])
+@pytest.mark.parametrize("beside", ["nothing", "other tasks"])
+def test_a_pause_ends_as_promptly_as_by_a_resume(fleet, within, workers, beside):
+    fleet.start(workers, types=("work", "other"))
+    fleet.run(3.1)
+    fleet.queue.pause("work", duration=47)
+    task_id = fleet.submit(0, delay=5)
+
+    fleet.traffic(5 if beside == "other tasks" else 0, 46.9, task_type="other")
+    assert task_id not in fleet.waits
+
+    fleet.run(within)
+    assert task_id in fleet.waits
+
+
+@pytest.mark.parametrize("batch_size", [1, 100])
+def test_a_worker_starts_no_prefetched_task_after_its_own_pause(fleet, within, batch_size):
+    def handle(seconds, context):
+        fleet.handle(seconds, context)
+        if fleet.ended == 50:
+            context.queue.pause("work", duration=60)
+
+    fleet.handler = handle
+    fleet.queue.submit_many([("work", 0.001)] * 100, batch_size=batch_size)
+    fleet.start(threads=1)
+
+    fleet.run(59)
+    assert fleet.ended == 50
+    assert {task.attempt for task in fleet.queue.list("pending")} == {0}
+
+    fleet.run(20)
+    assert fleet.ended == 100
+
+
+def test_a_pause_ends_on_time_although_its_author_has_died(fleet, within):
+    def pause_and_die(_input, context):
+        context.queue.pause("work", duration=30)
+        fleet.processes[0].die()
+        fleet.bucket.clock.sleep(1)
+
+    fleet.handler = pause_and_die
+    fleet.submit(0, "other")
+    fleet.start(types=("other",))
+    fleet.run(1)
+    fleet.handler = fleet.handle
+    fleet.submit(0)
+    fleet.start()
+
+    fleet.run(28)
+    assert not fleet.ended
+
+    fleet.run(2 + within)
+    assert fleet.ended == 1
+
+
 def test_a_resume_is_as_prompt_if_the_process_of_the_worker_reads_it_first(fleet, within):
     fleet.queue.pause("work")
     fleet.submit(0)

@@ -8,11 +8,13 @@ from typing import Annotated, Any
 import typer
 from attrs import asdict, evolve
 
-from buquet.cli.commands.stats import live_workers, print_pause_notice
+from buquet.cli.commands.stats import live_workers
 from buquet.cli.options import flag
 from buquet.cli.output import show
+from buquet.cli.output.pauses import print_pause_notice
 from buquet.cli.session import Session, has_queue
 from buquet.core import texts
+from buquet.core.records import pause_ends
 from buquet.errors import StoreNotFound
 from buquet.process.exits import FAILED
 from buquet.store.prices import price_of
@@ -55,7 +57,8 @@ def copy(
         with show.progress(None) as advance:
             report = source_queue.copy_to(target_queue, dry_run=dry_run, on_progress=advance)
         is_in_use = report.behind or live_workers(source_queue)
-        print_pause_notice(target_queue.paused())  # a restore may bring back an old one
+        paused = target_queue.paused()  # a restore may bring back an old one
+        print_pause_notice(paused, pause_ends(paused), target_queue.now())
     document = asdict(report)
     lines = [f"objects: {report.objects}", f"bytes: {report.bytes}"]
     if dry_run:

@@ -20,12 +20,13 @@ from buquet.cli.commands.store_checks import (
     ok_or_problem,
 )
 from buquet.cli.output import show
+from buquet.cli.output.pauses import pause_notice
 from buquet.cli.session import Session
 from buquet.client.query.stats import total_late
 from buquet.client.queue import Queue
 from buquet.client.schedule_sync import describe_undeclared, undeclared_schedules
 from buquet.core import texts
-from buquet.core.records import ALL_TASK_TYPES
+from buquet.core.records import ALL_TASK_TYPES, pause_ends
 from buquet.errors import BuquetError
 from buquet.process.exits import FAILED
 from buquet.version import VERSION
@@ -175,8 +176,7 @@ def _check_index(queue: Queue) -> Iterator[Finding]:
 
 def _check_pauses(queue: Queue) -> Iterator[Finding]:
     paused = queue.paused()
-    what = "everything" if ALL_TASK_TYPES in paused else ", ".join(paused)
-    fault = f"Paused: {what}. Workers skip these tasks until you run buquet resume."
+    fault = pause_notice(paused, pause_ends(paused), queue.now(), "buquet resume")
     yield ok_or_problem("pauses", fault if paused else "", "Nothing is paused.")
 
 

@@ -20,6 +20,7 @@ from buquet.cli.commands import stats
 from buquet.cli.commands.workers import append_if_room, running_task_line
 from buquet.cli.options import QueueNames, split_names
 from buquet.cli.output import show
+from buquet.cli.output.pauses import describe_pauses
 from buquet.cli.output.tables import status_cell, truncate, truncate_middle
 from buquet.cli.selection import Selector, resolve_ids, select, warn_about_unknown_queues
 from buquet.cli.session import Session
@@ -242,7 +243,7 @@ def _screen_lines(queue: Queue, width: int, names: tuple[str, ...] | None = None
     ]
     notices = []
     if found.paused:
-        notices.append(f"paused: {', '.join(found.paused)}")
+        notices.append(f"paused: {describe_pauses(found.paused, found.paused_until, now)}")
     if only:
         notices += textwrap.wrap(only.notice, width)
     if found.unserved:

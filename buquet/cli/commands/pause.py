@@ -2,20 +2,30 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
+from datetime import datetime, timedelta
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
+from buquet.cli import options
 from buquet.cli.options import QueueNames, split_names
 from buquet.cli.output import show
+from buquet.cli.output.pauses import describe_pauses
 from buquet.cli.selection import import_app_for_queue_names
 from buquet.cli.session import Session
 from buquet.client.query.stats import old_workers_warning
 from buquet.client.queue import Queue
 from buquet.core import texts
-from buquet.core.records import ALL_TASK_TYPES, QUEUE_PAUSE_PREFIX, pauses_that_apply, queue_of
+from buquet.core.records import (
+    ALL_TASK_TYPES,
+    QUEUE_PAUSE_PREFIX,
+    pause_ends,
+    pauses_that_apply,
+    queue_of,
+)
+from buquet.core.times import rfc3339
 from buquet.errors import InvalidOptions
 from buquet.store.sqlite.pool import is_missing
 
@@ -25,11 +35,22 @@ TaskType = Annotated[
 ]
 
 
-def pause(session: Session, *, task_type: TaskType = None, queue_name: QueueNames = None) -> None:
+def pause(
+    session: Session,
+    *,
+    task_type: TaskType = None,
+    queue_name: QueueNames = None,
+    duration: Annotated[
+        timedelta | None,
+        options.duration("End the pause after this long. It never shortens one that is there."),
+    ] = None,
+) -> None:
     """Keep workers from starting tasks. Running tasks continue, and deadlines still apply.
 
-    Example: buquet pause send_reminder
+    Example: buquet pause send_reminder --duration 30m
     """
+    if duration == timedelta(0):
+        raise InvalidOptions("--duration must be above 0. To end a pause, run: buquet resume")
     names = split_names(queue_name)
     with session.queue(is_new=True) as queue:
         path = getattr(queue.store, "path", None)
@@ -51,10 +72,11 @@ def pause(session: Session, *, task_type: TaskType = None, queue_name: QueueName
                 f"{task_type!r} is a queue, not a task type. Run: buquet pause --queue-name "
                 f"{task_type}"
             )
-        queue.pause(task_type, queue_name=names)
+        queue.pause(task_type, queue_name=names, duration=duration)
+        ends = pause_ends(queue.paused()) if duration else None  # a longer pause may have won
     if is_created:
         show.warn(f"Created the file {str(path)!r} to store the pause.")
-    _print_result(session, "paused", _names_of_pauses(task_type, names))
+    _print_pauses(session, _names_of_pauses(task_type, names), ends, now)
     if task_type not in {None, ALL_TASK_TYPES, *served, *queues, *waiting}:
         show.note("Check the spelling. No task with this name is waiting.")
         show.note(f"If it is a queue, run: buquet pause --queue-name {task_type}")
@@ -122,3 +144,21 @@ def _print_result(session: Session, done: str, keys: Sequence[str]) -> None:
         subject = "Everything" if what == ALL_TASK_TYPES else texts.clean(what)
         verb = "is" if len(keys) == 1 else "are"
         show.note(f"{subject} {verb} {done}. Workers notice within seconds.")
+
+
+def _print_pauses(
+    session: Session, names: Sequence[str], ends: Mapping[str, datetime] | None, now: datetime
+) -> None:
+    """Say what is paused now. `ends` is None if no duration was asked for."""
+    if ends is None:
+        _print_result(session, "paused", names)
+        return
+    if session.as_json:
+        paused_until = {name: rfc3339(ends[name]) for name in names if name in ends}
+        show.say_json({"paused": ", ".join(names), "paused_until": paused_until})
+        return
+    show.note(f"Paused: {describe_pauses(names, ends, now)}. Workers notice within seconds.")
+    for name in names:
+        if name not in ends:
+            subject = "Everything" if name == ALL_TASK_TYPES else texts.clean(name)
+            show.warn(f"{subject} was already paused without an end, and stays so until a resume.")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Any
 
@@ -12,6 +12,7 @@ from rich.text import Text
 
 from buquet.cli.options import QueueNames, split_names
 from buquet.cli.output import show
+from buquet.cli.output.pauses import print_pause_notice
 from buquet.cli.output.tables import truncate, truncate_middle
 from buquet.cli.selection import select, warn_about_unknown_queues
 from buquet.cli.session import Session
@@ -22,8 +23,8 @@ from buquet.core.backlog import Backlog
 from buquet.core.calls import describe_type
 from buquet.core.index import INDEXED_STATUSES
 from buquet.core.model import TaskStatus
-from buquet.core.records import ALL_TASK_TYPES, QUEUE_PAUSE_PREFIX, WorkerRecord
-from buquet.core.times import fields_as_json
+from buquet.core.records import QUEUE_PAUSE_PREFIX, WorkerRecord
+from buquet.core.times import fields_as_json, rfc3339
 
 _ENDED_STATUSES = sorted(INDEXED_STATUSES)
 _UNFINISHED_HEADINGS = ("READY", "SCHEDULED", "RETRY", "WAIT", "NEAR", "LATE", "OLDEST", "RUN")
@@ -76,6 +77,7 @@ def _as_json(found: Stats) -> dict[str, Any]:
         "running": found.running,
         "is_estimate": found.is_estimate,
         "paused": list(found.paused),
+        "paused_until": {name: rfc3339(end) for name, end in found.paused_until.items()},
         "unfinished": backlog_as_json(found.unfinished),
         "ended": {str(status): dict(found.ended.get(status, {})) for status in _ENDED_STATUSES},
         "by_name": [
@@ -105,7 +107,7 @@ def show_stats(found: Stats, now: datetime) -> None:
         show.print_late_tasks_notice(total_late(found))
         return
     console.print(worker_summary_line(found))
-    print_pause_notice(found.paused)
+    print_pause_notice(found.paused, found.paused_until, now)
     if lines := list(table_lines(found, now, console.width)):
         if legend := _legend(lines[0].plain.split()):
             lines.append(Text(legend, "dim"))
@@ -146,19 +148,9 @@ def no_handler_notice(found: Stats, width: int = 200) -> str:
     return texts.clean(f"No running worker has a handler for {types}.")
 
 
-def print_pause_notice(paused: Collection[str]) -> None:
-    """Print on stderr which task types or queues are paused, since that explains why tasks wait."""
-    if paused:
-        what = "everything" if ALL_TASK_TYPES in paused else ", ".join(map(texts.clean, paused))
-        only = "" if ALL_TASK_TYPES in paused or len(paused) > 1 else f" {what}"
-        command = f"buquet resume{only.replace(QUEUE_PAUSE_PREFIX, '--queue-name ')}"
-        show.note(f"Paused: {what}. Workers skip these tasks until you run `{command}`.")
-
-
-def _tab_separated_rows(found: Stats) -> Iterator[tuple[str, str, int]]:
+def _tab_separated_rows(found: Stats) -> Iterator[tuple[str, str, int | str]]:
     yield "workers", "-", found.workers
-    for task_type in found.paused:
-        yield "paused", texts.clean(task_type), 1
+    yield from _tab_separated_pause_rows(found)
     for task_type, backlog in sorted(found.unfinished.items()):
         name = texts.clean(task_type)
         for field in ("ready", "scheduled", "retrying", "waiting", "near_expiration", "running"):
@@ -173,6 +165,13 @@ def _tab_separated_rows(found: Stats) -> Iterator[tuple[str, str, int]]:
     for limit in found.limits:
         yield "limit_held", texts.clean(limit.label), sum(limit.holders.values())
         yield "limit_ready", texts.clean(limit.label), limit.ready
+
+
+def _tab_separated_pause_rows(found: Stats) -> Iterator[tuple[str, str, int | str]]:
+    for name in found.paused:
+        yield "paused", texts.clean(name), 1
+    for name, end in found.paused_until.items():
+        yield "paused_until", texts.clean(name), texts.absolute(end)
 
 
 def _tab_separated_queue_rows(found: Stats) -> Iterator[tuple[str, str, int]]:

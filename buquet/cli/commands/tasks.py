@@ -13,10 +13,11 @@ import typer
 from attrs import evolve
 
 from buquet.cli import selection
-from buquet.cli.commands.stats import live_workers, print_pause_notice
+from buquet.cli.commands.stats import live_workers
 from buquet.cli.options import TaskIds, choice, duration, flag, option
 from buquet.cli.output import lists, show, tables
 from buquet.cli.output.lists import Layout, parse_fields
+from buquet.cli.output.pauses import print_pause_notice
 from buquet.cli.selection import Selector, resolve_ids
 from buquet.cli.session import Session
 from buquet.client.query.inspector import expand_batch_prefix_to_task_id
@@ -32,7 +33,13 @@ from buquet.core.backlog import is_late
 from buquet.core.calls import describe_type
 from buquet.core.commit import task_in
 from buquet.core.model import Batch, Task, TaskStatus
-from buquet.core.records import QUEUE_PAUSE_PREFIX, WorkerRecord, pauses_that_apply, queue_of
+from buquet.core.records import (
+    QUEUE_PAUSE_PREFIX,
+    WorkerRecord,
+    pause_ends,
+    pauses_that_apply,
+    queue_of,
+)
 from buquet.core.times import fields_as_json
 from buquet.errors import InvalidOptions, TaskNotFound, WaitTimeout
 from buquet.process import stdout
@@ -81,7 +88,8 @@ def _show_statuses(
             may_be_paused = any(key.startswith(QUEUE_PAUSE_PREFIX) for key in paused())
             if may_be_paused and not queue_of(task.task_type, queues) and import_app():
                 queues = queue.inspector.queue_by_type(alive())
-            print_pause_notice(pauses_that_apply(paused(), task.task_type, task.name, queues))
+            applying = pauses_that_apply(paused(), task.task_type, task.name, queues)
+            print_pause_notice(applying, pause_ends(paused()), queue.now())
             if not any(task.task_type in each.task_types for each in alive()):
                 name = texts.clean(describe_type(task.task_type))
                 show.note(f"No running worker has a handler for {name}.")

@@ -9,12 +9,12 @@ from attrs import evolve
 from rich.cells import cell_len, set_cell_size
 from rich.text import Text
 
-from buquet.cli.commands.stats import print_pause_notice
 from buquet.cli.output import show
+from buquet.cli.output.pauses import print_pause_notice
 from buquet.cli.output.tables import percent, truncate, truncate_middle
 from buquet.cli.session import Session
 from buquet.core import texts
-from buquet.core.records import DEFAULT_QUEUE, WorkerRecord, reported_queue_by_type
+from buquet.core.records import DEFAULT_QUEUE, WorkerRecord, pause_ends, reported_queue_by_type
 from buquet.core.times import fields_as_json
 
 _ID_WIDTH = 30
@@ -33,7 +33,7 @@ def workers(session: Session) -> None:
             found = list(queue.inspector.with_task_names(found))
         now = queue.now()
         paused = queue.paused()
-    print_pause_notice(paused)
+    print_pause_notice(paused, pause_ends(paused), now)
     if session.as_json:
         show.say_json([_as_json(record, now) for record in found])
     elif (console := show.terminal()) is None:

@@ -14,6 +14,7 @@ from buquet.core.copies import (
     compare_versions,
     is_planned_further,
     merge_control,
+    resolve_pause_conflict,
 )
 from buquet.core.records import Control
 from buquet.core.schedule import Schedule
@@ -52,8 +53,7 @@ class RecordCopier:
 
     def copy_control(self) -> Iterator[Difference]:
         """Pause and resume the target as the source, and let it look for schedules."""
-        target_versions = _pause_versions(self._target.control.read())
-        verdicts = self._compare(target_versions, _PAUSE_PREFIX)
+        verdicts = self._compare_pauses(self._target.control.read())
         names = {
             key.removeprefix(_PAUSE_PREFIX)
             for key, verdict in verdicts.items()
@@ -100,6 +100,16 @@ class RecordCopier:
             if key.startswith(prefix)
         }
 
+    def _compare_pauses(self, target: Control) -> dict[str, Verdict]:
+        verdicts = self._compare(_pause_versions(target), _PAUSE_PREFIX)
+        for key, verdict in verdicts.items():
+            if verdict is Verdict.CONFLICT:
+                name = key.removeprefix(_PAUSE_PREFIX)
+                verdicts[key] = resolve_pause_conflict(
+                    self.control.paused.get(name), target.paused.get(name)
+                )
+        return verdicts
+
     def _compare_schedules(self, target_schedules: _Schedules) -> dict[str, Verdict]:
         verdicts = self._compare(_schedule_versions(target_schedules), keys.SCHEDULES)
         for key, new in self._schedules.items():
@@ -117,7 +127,10 @@ def _read_all(records: ScheduleRecords) -> _Schedules:
 
 
 def _pause_versions(control: Control) -> dict[str, str]:
-    return {_PAUSE_PREFIX + name: "paused" for name in control.paused}
+    return {
+        _PAUSE_PREFIX + name: rfc3339(pause.until) if pause.until else "paused"
+        for name, pause in control.paused.items()
+    }
 
 
 def _schedule_versions(schedules: _Schedules) -> dict[str, str]:

@@ -29,7 +29,7 @@ from buquet.core.backlog import Backlog, is_late
 from buquet.core.index import INDEXED_STATUSES, PARK_AHEAD_BY, entry_of
 from buquet.core.keys import Entry, minute_of
 from buquet.core.model import TaskStatus, changed
-from buquet.core.records import ALL_TASK_TYPES, QUEUE_PAUSE_PREFIX, WorkerRecord
+from buquet.core.records import ALL_TASK_TYPES, QUEUE_PAUSE_PREFIX, WorkerRecord, pause_ends
 from buquet.ledger.ledger import Ledger
 from buquet.ledger.reader import SINGLE_BATCH_ERRORS
 from buquet.store import PAGE
@@ -86,12 +86,14 @@ def count_tasks(
     by_name = census.tally.by_name()
     pending_types = {counts.task_type for counts in by_name if counts.unfinished.pending}
     served_types = {task_type for record in alive for task_type in record.task_types}
+    paused = ledger.control.read().paused
     found = Stats(
         unfinished=unfinished,
         running=running + census.running_of_unknown_type,
         workers=len(alive),
         ended=census.tally.ended_by_type(),
-        paused=tuple(ledger.control.read().paused),
+        paused=tuple(paused),
+        paused_until=pause_ends(paused),
         is_estimate=census.is_estimate,
         by_name=by_name,
         unserved=tuple(sorted(pending_types - served_types)),
@@ -123,6 +125,7 @@ def _restricted_to_queues(found: Stats, only: QueueFilter, alive: Iterable[Worke
         running=sum(each.running for each in found.unfinished.values()),
         workers=len(serving),
         paused=tuple(key for key in found.paused if key in pause_keys),
+        paused_until={key: end for key, end in found.paused_until.items() if key in pause_keys},
         # A limit has a task name only if a counted task needs it.
         limits=tuple(each for each in found.limits if each.task_name),
     )

@@ -61,6 +61,8 @@ class Stats:
     requests."""
     queue_by_type: Mapping[str, str] = field(factory=dict, repr=False)
     """The queue names of the types that live workers or this process know."""
+    paused_until: Mapping[str, datetime] = field(factory=dict, repr=False)
+    """When each member of `paused` ends by itself. Those that last until `resume` are absent."""
 
     def queue_of(self, task_type: str) -> str | None:
         """Return the queue name of a type; None if it is not known."""
@@ -70,6 +72,13 @@ class Stats:
         """Return whether the tasks in `counts` are paused by their type, name or queue."""
         covering = pauses_that_apply(self.paused, counts.task_type, counts.name, self.queue_by_type)
         return bool({*covering} - {ALL_TASK_TYPES})
+
+    def pause_end(self, counts: Counts) -> datetime | None:
+        """Return when the pauses of the tasks in `counts` end; None if one waits for `resume`."""
+        covering = pauses_that_apply(self.paused, counts.task_type, counts.name, self.queue_by_type)
+        if not self.paused_until.keys() >= set(covering):
+            return None
+        return max((self.paused_until[name] for name in covering), default=None)
 
     @property
     def by_queue(self) -> dict[str, Counts]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Collection
 from heapq import heappop, heappush
 from typing import NamedTuple
 
@@ -81,15 +82,25 @@ class Agenda:
         return verdict if verdict and now < verdict.until else None
 
     def open_lanes(self) -> None:
-        """Try again the lanes whose wait has no known end."""
+        """Try again the lanes whose wait has no known end, or may have been ended by a resume."""
         for name, verdict in self._verdicts.items():
-            if verdict.until == math.inf:
+            if verdict.until == math.inf or verdict.reason is WaitReason.PAUSED:
                 self._verdicts[name] = MayStartVerdict(until=0)
 
     def next_opening(self, *reasons: WaitReason) -> float:
         """Return when a lane that waits for one of these reasons opens next."""
         times = (each.until for each in self._verdicts.values() if each.reason in reasons)
         return min(times, default=math.inf)
+
+    def next_pause_end(self, task_ids: Collection[str]) -> float:
+        """Return when the first pause ends by itself that holds back one of these tasks."""
+        ends = (
+            verdict.until
+            for name, verdict in self._verdicts.items()
+            if verdict.reason is WaitReason.PAUSED
+            and any(step.task_id in task_ids for step in self._lanes[name])
+        )
+        return min(ends, default=math.inf)
 
     def next_delayed_at(self) -> float:
         """Return when the next delayed step is due."""

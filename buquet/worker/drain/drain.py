@@ -37,7 +37,7 @@ from buquet.worker.handlers import HandlerRegistry, warn_of_unhandled
 from buquet.worker.heartbeat import Heartbeat
 from buquet.worker.jobs import Lease, note_cancel_requests
 from buquet.worker.just_submitted import JustSubmitted
-from buquet.worker.messages import LIMIT_REASONS, MayStartVerdict, WaitReason, is_paused
+from buquet.worker.messages import LIMIT_REASONS, MayStartVerdict, WaitReason, paused_until
 from buquet.worker.registration import Registration, first_record
 from buquet.worker.report import RunReport
 from buquet.worker.settings import Settings
@@ -46,7 +46,7 @@ MAX_CACHED_BATCHES = 250
 """How many batches a drain keeps in memory. It reads the others again when their turn comes."""
 
 SLEEP_MARGIN_SECONDS = 0.0001
-"""Added to a wait for a rate, so that rounding can't end it early."""
+"""Added to a wait for a rate or a pause, so that rounding can't end it early."""
 
 
 class Drain:
@@ -295,23 +295,25 @@ class Drain:
             self._order.submitting_loop_of(step.batch_id)
         )
         lane = f"{step.kind} {step.listed.entry.limit if step.listed else ''}"
+        now = self._ledger.now().timestamp()
         verdict: MayStartVerdict | None
         if is_others or (step.task_id and self._loop.eager.is_not_yet_due(step.sort_key)):
             lane = step.task_id or step.batch_id
             verdict = MayStartVerdict(WaitReason.PAUSED)
-        elif step.kind and self._is_paused(step.kind):
-            verdict = MayStartVerdict(WaitReason.PAUSED)
+        elif step.kind and (pause_end := self._paused_until(step.kind)) > now:
+            verdict = MayStartVerdict(WaitReason.PAUSED, pause_end)
         else:
-            verdict = self._agenda.verdict(lane, self._ledger.now().timestamp())
+            verdict = self._agenda.verdict(lane, now)
         if verdict:
             self._agenda.hold(step, lane, verdict)
         return verdict is not None
 
-    def _is_paused(self, kind: str) -> bool:
+    def _paused_until(self, kind: str) -> float:
+        self.heartbeat.read_own_pauses()
         if not self.heartbeat.control.paused:
-            return False
+            return 0.0
         self._registry.find(kind)  # it may be an alias of a paused function
-        return is_paused(kind, self.heartbeat.control.paused, self._registry.by_kind())
+        return paused_until(kind, self.heartbeat.control.paused, self._registry.by_kind())
 
     def _take(self, step: Step) -> None:
         if (loaded := self._read(step)) is None:
@@ -362,7 +364,7 @@ class Drain:
         return self._agenda.next_opening(WaitReason.SHARED_RATE) - self._ledger.now().timestamp()
 
     def _wait_for_postponed(self) -> bool:
-        """Sleep until a task that this drain has postponed is due, and its rate lets it start.
+        """Sleep until a task that this drain has postponed is due, and no rate or pause holds it.
 
         The sleep ends earlier for any other task. Return False if no postponed task can start.
         """
@@ -370,10 +372,12 @@ class Drain:
         postponed = self._registration.postponed
         opens_at = self._agenda.next_opening(*LIMIT_REASONS)
         is_held = opens_at < math.inf and postponed.keys() & self._agenda.held_tasks()
-        if not (is_held or any(due > now for due in postponed.values())):
-            postponed.clear()  # they are paused, or another worker has taken them
+        pause_end = self._agenda.next_pause_end(postponed)
+        is_delayed = any(due > now for due in postponed.values())
+        if not (is_held or is_delayed or pause_end < math.inf):
+            postponed.clear()  # they wait for a resume, or another worker has taken them
             return False
-        until = min(self._agenda.next_delayed_at(), opens_at + SLEEP_MARGIN_SECONDS)
+        until = min(self._agenda.next_delayed_at(), min(opens_at, pause_end) + SLEEP_MARGIN_SECONDS)
         if until == math.inf:
             return False
         self._clock.sleep(max(until - now.timestamp(), 0))

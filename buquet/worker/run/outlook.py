@@ -16,12 +16,13 @@ from buquet.core import index
 from buquet.core.dependencies import DEPENDENCY_RECHECK_INTERVAL
 from buquet.core.keys import LAST_ID_TIME
 from buquet.core.model import Batch, Task, TaskStatus
+from buquet.core.records import Pause
 from buquet.errors import StoreError
 from buquet.ledger.reader import SINGLE_BATCH_ERRORS, ListedEntry, Loaded
 from buquet.store import COMMIT_TIME_LIMIT
 from buquet.store.patience import without_retries
 from buquet.worker.claim.claimed_batch import ClaimContext
-from buquet.worker.messages import Candidate
+from buquet.worker.messages import Candidate, paused_until
 
 logger = logging.getLogger("buquet.worker.outlook")  # users filter their logs by this name
 
@@ -44,6 +45,7 @@ class Outlook:
     _context: ClaimContext
     _schedules: Schedules
     _waiting_batches: Iterator[int] = field(factory=count, init=False)
+    _paused: dict[str, Pause] = field(factory=dict, init=False)
 
     def next_due_at(self) -> datetime | None:
         """Return when to start the next burst; None if nothing will fall due by itself."""
@@ -61,8 +63,9 @@ class Outlook:
         ledger.store.flush()  # or the entries of finished batches would be read
         at = ledger.now()
         control = ledger.control.read()
+        self._paused.update(control.paused)
         with self._context.dispatcher.scheduling() as scheduler:
-            scheduler.pauses_read(control.paused)
+            scheduler.pauses_read(())  # its verdict on a paused task would hide that of a rate
         soonest = self._next_planning(at) if control.has_schedules else math.inf
         for listed in ledger.entries():
             if soonest <= max(at.timestamp(), listed.entry.minute * 60):
@@ -136,4 +139,5 @@ class Outlook:
 
     def _opens_at(self, kind: str, limit: str) -> float:
         with self._context.dispatcher.scheduling() as scheduler:
-            return scheduler.verdict(kind, limit).opens_at
+            opens_at = scheduler.verdict(kind, limit).opens_at
+        return max(opens_at, paused_until(kind, self._paused, self._context.registry.by_kind()))

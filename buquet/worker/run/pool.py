@@ -126,6 +126,9 @@ class Pool:
         return True
 
     def _finish(self, outcome: Outcome) -> None:
+        if outcome.claim.has_changed_pauses:
+            self._ledger.control.note_own_pause_change()
+        self._heartbeat.read_own_pauses()  # first, since the write of a result claims more tasks
         if not must_run_alone(outcome.claim.task):
             self._dispatcher.end_attempt(outcome.claim)  # first: the write claims for this thread
             self._claims.finish(outcome)
@@ -146,6 +149,7 @@ class Pool:
         return self._threads.grace_seconds_left() < self._settings.grace.total_seconds() / 4
 
     def _is_paused(self, kind: str) -> bool:
+        self._heartbeat.read_own_pauses()
         if not self._heartbeat.control.paused:
             return False
         with self._dispatcher.scheduling() as scheduler:

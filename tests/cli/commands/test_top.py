@@ -10,6 +10,7 @@ from rich.cells import cell_len
 
 from buquet import Queue
 from buquet.cli.commands.live import _screen_lines
+from buquet.core import texts
 from buquet.core.keys import minute_of
 from buquet.core.records import Ended
 from tests.cli.commands.test_workers import claim, record
@@ -67,3 +68,12 @@ def test_in_a_pipe_it_is_shown_once(cli: Cli, queue: Queue) -> None:
 
     assert "ready\tmail\t1\n" in cli("top").stdout
     assert json.loads(cli("top", "--json").stdout)["unfinished"]["mail"]["ready"] == 1
+
+
+def test_it_shows_when_a_pause_ends(queue):
+    queue.pause("mail", duration=600)
+
+    [line] = [line.plain for line in _screen_lines(queue, 80) if line.plain.startswith("paused")]
+
+    until = texts.absolute(queue.paused()["mail"].until)
+    assert line.startswith(f"paused: mail until {until} (in ")

@@ -142,6 +142,7 @@ class Child:
             self.kill()
             raise
         attempt.claim.ran_seconds = finished.ran_seconds
+        attempt.claim.has_changed_pauses = finished.has_changed_pauses
         if self.is_grace_over:  # even if the handler caught the interrupt, and returned
             self.stop(REPLACED_CHILD_EXIT_SECONDS)
             raise ChildKilledOnShutdown

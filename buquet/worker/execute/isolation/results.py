@@ -41,6 +41,7 @@ class AttemptResultMessage:
     failure: PickledError | None = None
     has_leftover_processes: bool = False
     ran_seconds: float | None = None
+    has_changed_pauses: bool = False
 
 
 @frozen(kw_only=True)
