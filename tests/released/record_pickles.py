@@ -56,6 +56,22 @@ def values_of_a_queue():
     yield from (queue.store.get("control.json"), queue.store.list("")[0])
 
 
+def tasks_of_0_6():
+    """Return tasks with the fields that an ordinary one leaves at their defaults."""
+    queue = buquet.Queue(store.MemoryStore(testing.FakeClock()), by="ann@host")
+    tasks = buquet.Registry(other_queues=["bulk"])
+    tasks.bind(queue)
+
+    @tasks.task("import", forget_input="ended")
+    def import_rows(token, context):
+        context.report_progress(0.5, "half", data={"row": 2})
+        raise buquet.RescheduleError(60)
+
+    task = import_rows.using(queue_name="bulk").submit("secret")
+    buquet.Worker(queue, tasks).drain()
+    return {"Task halfway": queue.get(task.id), "Task without input": queue.cancel(task.id)}
+
+
 def values_made_by_hand():
     now = testing.FakeClock().now()
     progress, ended = buquet.Progress(0.5, "half", now), buquet.Ended(now, completed=3)
@@ -88,9 +104,12 @@ def errors():
 
 
 def values():
-    """Return a value of each class that has values, by the name of the class."""
+    """Return a value of each class that has values, by the name of the class, and more tasks."""
     made = (*values_of_a_queue(), *values_made_by_hand(), *errors())
-    return {type(each).__name__: each for each in made}
+    by_name = {type(each).__name__: each for each in made}
+    if hasattr(buquet.Task, "declared_type"):
+        by_name |= tasks_of_0_6()
+    return by_name
 
 
 def main():

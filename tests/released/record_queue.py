@@ -16,7 +16,7 @@ from datetime import timedelta
 from importlib.util import find_spec
 from inspect import signature
 
-from buquet import PermanentError, Queue, RescheduleError, RetryPolicy, Sweeper, Worker
+from buquet import PermanentError, Queue, RescheduleError, RetryPolicy, Sweeper, Task, Worker
 from buquet.store import open_store
 from buquet.testing import Crash, FakeClock, FaultyStore
 from tests.released.snapshots import LARGE, dumps, plain
@@ -29,6 +29,7 @@ queue = Queue(store, by="ann@host", chance=random.Random(1))
 ids = {}
 OUTBOX = "buquet.contrib.django.outbox"
 has_outbox = find_spec("buquet.contrib") and find_spec(OUTBOX)
+is_0_6_or_later = hasattr(Task, "declared_type")
 
 
 def submit(name, task_type="mail", padding="", **options):
@@ -225,10 +226,22 @@ def leave_rows_in_the_outbox():
         once = {"idempotency_key": "once", "idempotency_ttl": timedelta(days=1)}
         for _ in range(2):
             submit_on_commit(("letter", "idempotent", once))
+        if is_0_6_or_later:
+            promised |= promise_tasks_of_0_6()
 
     with closing(sqlite3.connect("site.db")) as site:
         dump = {f"{number:02}": statement for number, statement in enumerate(site.iterdump())}
     return {"site": dump, "promised": promised}
+
+
+def promise_tasks_of_0_6():
+    from buquet.contrib.django import submit_on_commit, tasks
+
+    notify = tasks.task("notify", other_queues=["bulk"])(lambda user: user)
+    return {
+        "forgetting": submit_on_commit(("pin", "4711", {"forget_input": "ended"})),
+        "bulk": submit_on_commit(notify.using(queue_name="bulk").prepare("eve")),
+    }
 
 
 def pause_a_named_queue():
@@ -253,6 +266,55 @@ def receive_a_copy():
     ids["copied"] = source.submit("telex", {"name": "copied"}, retry_policy=daily).id
     source.pause("telex")
     source.copy_to(queue)
+
+
+def forget_secrets():
+    from tests.released.django_app import divide
+
+    forget = {"forget_input": "ended"}
+    for name in ("forgotten", "failed and forgotten"):
+        submit(name, "code", **forget)
+    submit("large forgotten", "code", LARGE, **forget)
+    submit("failed and kept", "code", forget_input="completed")
+    names = ("batch forgotten", "batch rescheduled to forget")
+    tasks = queue.submit_many([("code", {"name": name}) for name in names], **forget)
+    ids.update(zip(names, (task.id for task in tasks), strict=True))
+    worker = Worker(queue)
+    worker.task("code", forget_output=True)(mail)
+    worker.drain()
+    queue.cancel(submit("cancelled and forgotten", "code", **forget))
+    ids["django forgotten"] = queue.cancel(divide.using(**forget).enqueue(8, 2).id).id
+    submit("to forget", "code", **forget)
+    submit("large to forget", "code", LARGE, **forget)
+    submit("late to forget", "code", ttl=timedelta(hours=1), delay=timedelta(hours=1), **forget)
+
+
+def choose_queues():
+    from buquet import Registry
+
+    tasks = Registry(other_queues=["bulk"])
+    tasks.bind(queue)
+    notify = tasks.task("notify")(lambda user: user)
+    bulk = notify.using(queue_name="bulk")
+    ids["cancelled in a chosen queue"] = queue.cancel(bulk.submit("ann").id).id
+    ids["in a chosen queue"] = bulk.submit("bob").id
+    ids["unique in a chosen queue"] = bulk.using(unique=True).submit("cy").id
+    ids["in its own queue"] = notify.submit("di").id
+
+
+def keep_progress():
+    worker = Worker(queue)
+
+    @worker.task("import")
+    def import_rows(input, context):
+        context.report_progress(0.25, "row 2", data={"row": 2, "of": input["name"]})
+        return mail(input)
+
+    submit("rescheduled halfway", "import")
+    submit("retrying halfway", "import", retry_policy=RetryPolicy(initial_seconds=1800, jitter=0))
+    submit("failed halfway", "import")
+    submit("imported", "import")
+    worker.drain()
 
 
 def crash_halfway():
@@ -308,6 +370,10 @@ def main():
         ring_the_doorbell()
     if hasattr(queue, "copy_to"):  # it came with 0.5
         receive_a_copy()
+    if is_0_6_or_later:
+        forget_secrets()
+        choose_queues()
+        keep_progress()
     crash_halfway()
     text = dumps(snapshot() | outbox)
     for folder in sorted(filter(None, sys.path), key=len, reverse=True):

@@ -231,6 +231,7 @@ SESSION = f"""
 submit -t good -i 1 --ttl 1h
 submit -t good -i 1 --unique key
 submit -t good -i 2 --unique key
+submit -t good -i 1 --forget-input ended
 submit -t good -i not-json
 submit-many lines.jsonl
 status COMPLETED
@@ -244,6 +245,7 @@ list --status failed --limit 1
 list --fields id,input
 list --format json
 list --arg order=1234
+list --with-header user=7
 list --no-such-option
 list --url sqlite:///lines.jsonl
 wait COMPLETED
@@ -405,6 +407,7 @@ GET /queue/tasks?status=pending&type=good&page=1
 GET /queue/tasks?status=pending&only=scheduled&sort=priority&refresh=off
 GET /queue/tasks?task=ID
 GET /queue/tasks?arg=order%3D1234
+GET /queue/tasks?header=user%3D7
 GET /queue/tasks/ID
 GET /queue/tasks/{UNKNOWN}
 GET /queue/report

@@ -48,6 +48,18 @@ def test_0_5_loads_our_pickle_of_a_task():
     assert pickle.loads(returned) == task
 
 
+def test_the_last_release_loads_our_pickles_of_tasks():
+    tasks = [each for name, each in values().items() if name.split()[0] == "Task"]
+    program = "import pickle, sys; pickle.dump(pickle.load(sys.stdin.buffer), sys.stdout.buffer)"
+    package = released_package(RELEASES[-1])
+
+    returned = subprocess.check_output(
+        [sys.executable, "-c", program], input=pickle.dumps(tasks), cwd=package
+    )
+
+    assert pickle.loads(returned) == tasks
+
+
 def test_a_value_of_each_public_class_survives_a_pickle():
     made = values()
 

@@ -17,19 +17,20 @@ from django.db import connections
 from django.test import modify_settings, override_settings
 from pydantic import BaseModel, Field
 
-from buquet import Queue, Registry, Sweeper, TaskStatus, UniqueConflict, Worker
+from buquet import CannotReplay, Queue, Registry, Sweeper, TaskStatus, UniqueConflict, Worker
 from buquet.core.keys import DOORBELL, LAST_COPY
 from buquet.core.records import Control
 from buquet.store import MemoryStore, walk
 from buquet.store.sqlite import SqliteStore
 from tests.released import RELEASES, restore, typed_app
-from tests.released.snapshots import load, plain, without_additions
+from tests.released.snapshots import LARGE, load, plain, without_additions
 
 since_format_2 = pytest.mark.parametrize("release", RELEASES[1:])
 since_format_3 = pytest.mark.parametrize("release", RELEASES[2:])
 since_0_3 = pytest.mark.parametrize("release", RELEASES[3:])
 since_0_4 = pytest.mark.parametrize("release", RELEASES[4:])
 since_0_5 = pytest.mark.parametrize("release", RELEASES[5:])
+since_0_6 = pytest.mark.parametrize("release", RELEASES[6:])
 # Four tests list, write conditionally and delete. The others show nothing more of a store.
 STORES = ["memory", "sqlite", "seaweed"]
 on_real_stores = pytest.mark.parametrize("old", STORES[1:], indirect=True)
@@ -142,7 +143,7 @@ def test_it_is_read_listed_and_counted_as_the_release_left_it(old):
         states = ("ready", "scheduled", "running", "waiting")
         counted.update({(state, name): getattr(backlog, state) for state in states})
     assert counted == Counter(
-        (state_of(task, old.reported["now"]), task["task_type"])
+        (state_of(task, old.reported["now"]), task.get("declared_type", task["task_type"]))
         for task in tasks
         if task["status"] not in ("completed", "archived")
     )
@@ -311,8 +312,10 @@ def test_the_record_of_a_copy_tells_the_pauses_of_the_source_from_its_own(old):
     old.assert_runs("telex", {"copied"})
 
 
-@since_0_5
-def test_a_stored_retry_policy_keeps_its_cap_of_an_hour(old):
+@pytest.mark.parametrize(
+    ("release", "wait"), [(RELEASES[5], HOUR), *product(RELEASES[6:], [24 * HOUR])]
+)
+def test_a_stored_retry_policy_waits_as_long_as_in_its_release(old, wait):
     old.queue.resume("telex")
     worker = Worker(old.queue, check=False)
     worker.task("telex")(lambda input: 1 / 0)
@@ -321,7 +324,104 @@ def test_a_stored_retry_policy_keeps_its_cap_of_an_hour(old):
 
     task = old.get("copied")
     assert task.retry_policy.initial_seconds == 86400
-    assert task.available_at == old.clock.now() + HOUR
+    assert task.available_at == old.clock.now() + wait
+
+
+@since_0_6
+def test_a_forgotten_input_stays_forgotten_and_a_kept_one_is_replayed(old):
+    forgotten = [name for name in old.tasks if "forgotten" in name]
+    assert [name for name in old.tasks if old.get(name).is_input_forgotten] == forgotten
+    assert (old.get("forgotten").input, old.get("forgotten").result()) == (None, None)
+    for name in ("failed and forgotten", "cancelled and forgotten", "django forgotten"):
+        with pytest.raises(CannotReplay, match="forgotten"):
+            old.queue.replay(old.id(name))
+
+    old.queue.replay(old.id("failed and kept"))
+
+    old.assert_runs("code", {"failed and kept", "to forget", "large to forget"})
+    assert old.get("failed and kept").is_input_forgotten
+
+
+@since_0_6
+@on_real_stores
+def test_unfinished_tasks_get_their_inputs_and_then_forget_them(old):
+    def payloads():
+        return [key for key in old.stored_keys() if f"payloads/{old.id('large to forget')}" in key]
+
+    assert old.get("large to forget").input["padding"] == LARGE
+    assert payloads()
+
+    old.assert_runs("code", {"to forget", "large to forget"})
+    old.clock.advance(minutes=30)
+    old.assert_runs("code", {"batch rescheduled to forget"})
+    old.clock.advance(hours=2)
+    old.sweep()
+
+    ended = [old.get(name) for name in old.tasks if name.endswith("to forget")]
+    assert Counter(task.status for task in ended) == {"completed": 3, "expired": 1}
+    assert [(task.input, task.is_input_forgotten) for task in ended] == [(None, True)] * 4
+    assert not payloads()
+    assert not any(b"to forget" in old.queue.store.get(key).body for key in old.stored_keys())
+
+
+@since_0_6
+def test_calls_stay_in_the_queues_that_they_chose(old):
+    tasks, users = Registry(other_queues=["bulk"]), []
+    tasks.bind(old.queue)
+
+    @tasks.task("notify")
+    def notify(user):
+        users.append(user)
+
+    again = notify.using(unique=True).submit("cy")
+    assert (again.id, again.queue_name) == (old.id("unique in a chosen queue"), "bulk")
+    old.queue.replay(old.id("cancelled in a chosen queue"))
+
+    Worker(old.queue, tasks, check=False, queue_names=["default"]).drain()
+    assert users == ["di"]
+    Worker(old.queue, tasks, check=False, queue_names=["bulk"]).drain()
+    assert sorted(users) == ["ann", "bob", "cy", "di"]
+
+
+def resume(old, task_type):
+    """Run the tasks of a type that are due, and return the progress that each gets, by name."""
+    found = {}
+    worker = Worker(old.queue, check=False, sweep_interval=None)
+
+    @worker.task(task_type)
+    def handler(input, context):
+        found[input["name"]] = context.task.last_progress
+
+    worker.drain()
+    return found
+
+
+@since_0_6
+def test_tasks_resume_from_their_kept_progress(old):
+    names = ("failed halfway", "rescheduled halfway", "retrying halfway")
+    old.queue.replay(old.id("failed halfway"))
+    old.clock.advance(minutes=30)
+
+    found = resume(old, "import")
+
+    assert {name: (each.fraction, each.text, each.data) for name, each in found.items()} == {
+        name: (0.25, "row 2", {"row": 2, "of": name}) for name in names
+    }
+    assert [old.get(name).last_progress for name in (*names, "imported")] == [None] * 4
+
+
+@since_0_6
+def test_the_tasks_of_its_dead_worker_resume_from_their_published_progress(old):
+    old.clock.advance(minutes=3)
+    old.sweep()
+    old.clock.advance(minutes=1)
+
+    found = resume(old, "video")
+
+    assert {name: each.text for name, each in found.items()} == {
+        "running": "half",
+        "parked": "half",
+    }
 
 
 @pytest.fixture
@@ -451,6 +551,18 @@ def test_outbox_rows_are_relayed_once_with_their_ids_and_options(old, rows):
     assert divide.get_result(promised["django"]).return_value == 5
     customer = typed_app.greet.result(old.queue.get(promised["typed"]))
     assert customer.model_fields_set == {"id", "full_name"}
+
+
+@since_0_6
+def test_outbox_rows_keep_their_queue_and_forget_their_input(old, rows):
+    promised = old.recorded["promised"]
+
+    call_command("buquet_sweep")
+
+    chosen = old.queue.get(promised["bulk"])
+    assert (chosen.name, chosen.queue_name, chosen.input) == ("notify", "bulk", {"user": "eve"})
+    assert old.run("pin") == ["4711"]
+    assert old.queue.get(promised["forgetting"]).is_input_forgotten
 
 
 @since_0_3

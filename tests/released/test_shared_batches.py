@@ -6,7 +6,8 @@ import sys
 
 import pytest
 
-from buquet import Registry, RetryPolicy, Worker, connect
+from buquet import Registry, RescheduleError, RetryPolicy, Worker, connect
+from tests.released import RELEASES
 from tests.released.code import released_package
 
 
@@ -143,3 +144,28 @@ def test_0_5_neither_ends_nor_damages_a_task_that_forgets(queue, old):
     assert [queue.get(task.id) for task in (waits, last, late)] == [waits, last, late]
     assert queue.get(gone.id).status == "cancelled"
     assert queue.get(first.id).status == "completed"
+
+
+def test_the_last_release_resumes_a_task_in_its_chosen_queue_and_forgets_its_input(queue, old):
+    tasks = Registry(other_queues=["bulk"])
+    tasks.bind(queue)
+
+    @tasks.task("size", forget_input="ended")
+    def size(text, context):
+        context.report_progress(0.5, data={"row": 2})
+        raise RescheduleError(600)
+
+    task = size.using(queue_name="bulk").submit("x" * 70_000)
+    Worker(queue, tasks).drain()
+    queue.run_now(task.id)
+    handler = "lambda text, context: [text.count('x'), context.task.last_progress.data]"
+    steps = [
+        f"(tasks := buquet.Registry(other_queues=['bulk'])).task('size')({handler})",
+        "buquet.Worker(queue, tasks, queue_names=['bulk']).drain()",
+    ]
+
+    printed = old(RELEASES[-1], ", ".join(steps))
+
+    ended = queue.get(task.id)
+    assert (ended.output, ended.queue_name) == ([70_000, {"row": 2}], "bulk"), printed
+    assert (ended.input, ended.is_input_forgotten, ended.last_progress) == (None, True, None)
