@@ -136,6 +136,66 @@ def test_resubmit_by_filter_archives_what_has_a_copy(
     assert len(list(queue.list("pending"))) == 3
 
 
+@pytest.mark.parametrize("by_ids", [True, False])
+def test_copies_with_a_lower_priority_let_fresh_tasks_pass(
+    cli: Cli, queue: Queue, by_ids: bool
+) -> None:
+    old = [
+        queue.submit("mail", "single", priority=5),
+        queue.submit("mail", "unique", unique="key"),
+        *queue.submit_many([("mail", "batched")] * 3),
+    ]
+    queue.cancel_many(task.id for task in old)
+    which = [task.id for task in old] if by_ids else ["--status", "cancelled"]
+
+    assert cli("resubmit", "--priority", "-10", *which).exit_code == 0
+
+    assert [task.priority for task in queue.list("pending")] == [-10] * 5
+    queue.submit("mail", "fresh")
+    worker, ran = Worker(queue, threads=1), []
+    worker.task("mail")(ran.append)
+    worker.run(burst=True)
+    assert ran[0] == "fresh"
+    assert sorted(ran[1:]) == sorted(task.input for task in old)
+
+
+@pytest.mark.parametrize(("options", "priority"), [([], 5), (["--priority=0"], 0)])
+def test_a_copy_keeps_its_priority_unless_one_is_given(
+    cli: Cli, queue: Queue, options: list[str], priority: int
+) -> None:
+    old = queue.cancel(queue.submit("mail", priority=5).id)
+
+    copy_id = cli("resubmit", old.id, *options).stdout.strip()
+
+    assert queue.get(copy_id).priority == priority
+
+
+def test_a_preview_of_a_resubmit_takes_a_priority(
+    cli: Cli, queue: Queue, failed: list[str]
+) -> None:
+    before = list(queue.list())
+
+    by_filter = cli("resubmit", "--status", "failed", "--priority", "-10", "--dry-run")
+    by_ids = cli("resubmit", *failed, "--priority", "-10", "--dry-run")
+
+    assert by_filter.stdout == "3 tasks would be resubmitted.\n"
+    assert ids_in(by_ids) == failed
+    assert list(queue.list()) == before
+
+
+@pytest.mark.parametrize("wrong", ["101", "-101", "1.5", ""])
+def test_resubmit_refuses_a_priority_as_submit_does(
+    cli: Cli, queue: Queue, failed: list[str], wrong: str
+) -> None:
+    submit = cli("submit", "--type", "mail", "--priority", wrong)
+
+    resubmit = cli("resubmit", "--status", "failed", "--priority", wrong)
+
+    assert resubmit.exit_code == submit.exit_code == 2
+    assert resubmit.stderr == submit.stderr.replace("buquet submit", "buquet resubmit")
+    assert {task.status for task in queue.list()} == {TaskStatus.FAILED}
+
+
 def test_cancel_by_several_filters_tells_what_became_of_the_tasks(cli: Cli, queue: Queue) -> None:
     kept, *others = queue.submit_many([("b", 0), ("a", 1), ("a", 2)])
 

@@ -10,7 +10,16 @@ from typing import Annotated, Any
 import typer
 from attrs import asdict, field, frozen
 
-from buquet.cli.options import DependsOn, ExpiresAt, TaskIds, TimingOptions, duration, flag, option
+from buquet.cli.options import (
+    DependsOn,
+    ExpiresAt,
+    TaskIds,
+    TimingOptions,
+    duration,
+    flag,
+    number,
+    option,
+)
 from buquet.cli.output import lists, show
 from buquet.cli.selection import Selector, find_dependencies, resolve_ids
 from buquet.cli.session import Session
@@ -128,6 +137,10 @@ def resubmit(
     selector: Selector,
     dry_run: DryRun = False,
     timing: TimingOptions,
+    priority: Annotated[
+        int | None,
+        number(-100, 100, "From -100 to 100; higher runs first.  [default: that of the old task]"),
+    ] = None,
     depends_on: DependsOn = None,
 ) -> None:
     """Submit copies of tasks that have ended.
@@ -138,7 +151,7 @@ def resubmit(
 
     Example: buquet resubmit --status expired --ttl 1h
     """
-    options = session.given(**asdict(timing))
+    options = session.given(**asdict(timing), priority=priority)
     options["archive"] = not selector.task_ids  # so that a repeat continues with the other tasks
     if depends_on:
         if "-" in depends_on and "-" in (selector.task_ids or ()):
