@@ -73,6 +73,27 @@ def test_after_an_early_patch_a_worker_runs_and_its_timeouts_reach_handlers(run,
     assert done.stdout == "interrupted by TaskTimeout\n1 failed\n", done.stderr
 
 
+STUCK = """
+buquet.worker.execute.watchdog.GRACE_BEFORE_ABANDON_SECONDS = 0.1
+
+@worker.task("stuck", timeout_seconds=0.1, max_retries=0)
+def stuck(_):
+    try:
+        time.sleep(170)
+    except buquet.TaskTimeout:
+        time.sleep(171)
+"""
+
+
+def test_an_abandoned_greenlet_shows_its_own_stack(run, library):
+    main = 'id = queue.submit("stuck").id; worker.run(burst=True)'
+    main += "; print(queue.get(id).last_traceback)"
+
+    done = run(first=PATCH[library].format(""), later=STUCK, main=main)
+
+    assert "in stuck\n    time.sleep(171)" in done.stdout, done.stderr
+
+
 def test_sigterm_lets_a_running_task_finish(run, library):
     # From another process, so that the signal comes while no greenlet runs.
     stop = "lambda _: os.system(f'(sleep 0.2; kill {os.getpid()}) &') or time.sleep(0.5)"

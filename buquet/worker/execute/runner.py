@@ -35,7 +35,7 @@ from buquet.values.round_trip import warn
 from buquet.worker.execute.context import call_handler
 from buquet.worker.execute.isolation.children import Child, ChildKilledOnShutdown, ChildPool
 from buquet.worker.execute.processes import exit_if_forked
-from buquet.worker.execute.tracebacks import describe, exc_info, traceback_of
+from buquet.worker.execute.tracebacks import copy_traceback, describe, exc_info, traceback_of
 from buquet.worker.execute.watchdog import TimedAttempt, Watchdog
 from buquet.worker.handlers import HandlerRegistry
 from buquet.worker.jobs import Claim, Lease, Outcome, released, stopped
@@ -153,7 +153,7 @@ class Runner:
             return None
         self._registry.usage.note_duration(task.kind, seconds)
         if attempt.is_interrupted:
-            return self.timed_out(claim)
+            return self.timed_out(claim, problem)
         if isinstance(result, BaseException):
             return self._outcome_of_error(result, claim)
         return Outcome(claim, result)
@@ -175,13 +175,18 @@ class Runner:
             self._watchdog.disarm(attempt)
             return error
 
-    def timed_out(self, claim: Claim) -> Outcome:
-        """Return the outcome for a task whose attempt ran too long."""
+    def timed_out(self, claim: Claim, place: BaseException | None) -> Outcome:
+        """Return the outcome for a task whose attempt ran too long.
+
+        The traceback of `place` shows where the handler was. There is none if it has returned.
+        """
         if claim.ran_seconds is None and claim.started_at is not None:  # its thread is stuck
             claim.ran_seconds = self._queue.ledger.store.clock.monotonic() - claim.started_at
         handler = self._registry.handler_of(claim.task)
         limit = times.format_seconds(_timeout_of(claim.task, handler))
         error = TimeoutError(f"it ran for longer than {limit}")
+        if place is not None:
+            copy_traceback(place, error)
         return _failed_outcome(claim, handler, error, text=f"timeout: {error}.")
 
     def _outcome_of_error(self, error: BaseException, claim: Claim) -> Outcome:

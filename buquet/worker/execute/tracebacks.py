@@ -10,9 +10,10 @@ from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from itertools import groupby
 from pathlib import Path
+from types import FrameType, TracebackType
 from typing import Any
 
-from attrs import define
+from attrs import define, evolve
 
 from buquet.errors import BuquetError, HandlerSignal
 
@@ -95,7 +96,7 @@ def exc_info(error: BaseException) -> tuple[type[BaseException], BaseException, 
     if isinstance(error.__cause__, ChildTraceback):
         return (type(error), shortened_for_log(error), None) if error.__cause__.logged else None
     trace = error.__traceback__
-    while trace is not None and PACKAGE_DIR in Path(trace.tb_frame.f_code.co_filename).parents:
+    while trace is not None and _is_own_file(trace.tb_frame.f_code.co_filename):
         trace = trace.tb_next
     if trace is None and isinstance(error, BuquetError | HandlerSignal | TimeoutError):
         return None
@@ -180,6 +181,26 @@ def traceback_of(error: BaseException) -> str:
     return text.encode("utf-8", "replace").decode()
 
 
+def traceback_to(frame: FrameType | None) -> TracebackType | None:
+    """Return the calls that lead from buquet to a running frame; None if buquet has made none."""
+    trace = from_buquet = None
+    while frame is not None:
+        trace = TracebackType(trace, frame, frame.f_lasti, frame.f_lineno or 0)
+        if _is_own_file(frame.f_code.co_filename):
+            from_buquet = trace
+        frame = frame.f_back
+    return from_buquet
+
+
+def copy_traceback(source: BaseException, target: TimeoutError) -> None:
+    """Give a timeout the traceback of another error, which may come from a child process."""
+    target.__traceback__ = source.__traceback__
+    if isinstance(origin := source.__cause__, ChildTraceback):
+        frames, newline, _ = origin.stored.rpartition("\n")  # the last line names the class
+        stored = _cut_middle(f"{frames}{newline}{type(target).__name__}", MAX_TRACEBACK_CHARS)
+        target.__cause__ = evolve(origin, stored=stored)
+
+
 def _join_within(texts: Sequence[str], room: int) -> str:
     """Join texts, each cut to its share of `room`. Short ones leave the rest to the others."""
     cut = list(texts)
@@ -193,7 +214,11 @@ def _join_within(texts: Sequence[str], room: int) -> str:
 
 def _user_frames(error: BaseException) -> list[traceback.FrameSummary]:
     found = traceback.extract_tb(error.__traceback__)
-    return [each for each in found if PACKAGE_DIR not in Path(each.filename).parents]
+    return [each for each in found if not _is_own_file(each.filename)]
+
+
+def _is_own_file(filename: str) -> bool:
+    return PACKAGE_DIR in Path(filename).parents
 
 
 def is_library_file(filename: str) -> bool:

@@ -18,6 +18,7 @@ from buquet.worker.dispatcher import Chore, Job
 from buquet.worker.execute.isolation.children import ChildPool
 from buquet.worker.execute.processes import exit_if_forked
 from buquet.worker.execute.runner import Runner
+from buquet.worker.execute.tracebacks import exc_info
 from buquet.worker.execute.watchdog import TimedAttempt, Watchdog
 from buquet.worker.heartbeat import Heartbeat
 from buquet.worker.jobs import Claim, Outcome, must_run_alone, released
@@ -157,18 +158,21 @@ class Pool:
 
     def _abandon(self, attempt: TimedAttempt) -> None:
         """Replace a thread that ignores its timeout. The new thread writes the attempt's result."""
+        stuck = attempt.stuck_error()
         task = attempt.claim.task
         logger.warning(
             "The thread of task %s (%s) is not responding and was abandoned; it may still be "
             "running.",
             task.id,
             task.task_type,
+            exc_info=exc_info(stuck),
         )
         attempt.claim.lease_lost = True
 
         def serve() -> None:
             self._heartbeat.counters["lost_threads"] += 1
-            self._finish(self._runner.timed_out(attempt.claim))
+            self._finish(self._runner.timed_out(attempt.claim, stuck))
+            stuck.__traceback__ = None  # or this thread would keep the handler's variables alive
             self.do_jobs_until_closed()
 
         self._threads.replace(attempt.thread, serve)

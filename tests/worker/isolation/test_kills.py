@@ -63,6 +63,17 @@ def test_a_retry_does_not_overlap_the_attempt_that_timed_out(queue: Queue, worke
     assert app.notes("cleaned") == [1]
 
 
+def test_a_timeout_shows_where_the_child_was(queue: Queue, worker: Worker, caplog) -> None:
+    task = app.convert.using(max_retries=0).submit()
+
+    worker.run(burst=True)
+
+    trace = queue.get(task.id).last_traceback
+    assert "program.wait()" in trace
+    assert trace.endswith("\nTimeoutError")  # as in a thread
+    assert "program.wait()" in caplog.text
+
+
 @pytest.mark.usefixtures("_impatient")
 def test_a_cancel_kills_a_stuck_handler_and_spares_its_neighbour(queue: Queue) -> None:
     stuck, neighbour = app.misbehave.submit("hold the GIL"), app.wait.submit()
