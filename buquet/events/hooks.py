@@ -64,6 +64,9 @@ class HookCall:
         """Call the hook, and log any exception. What it sets in its context ends with it."""
         own_context().run(self._runner.call_and_log_errors, self.hook, *self.arguments)
 
+    def __str__(self) -> str:
+        return f"{name_of(self.hook)}{_on_task(self.arguments)}"
+
 
 class HookCallQueue(Protocol):
     """A queue of hook calls, served by threads of its own."""
@@ -179,15 +182,22 @@ class HookRunner(Forkable, AbstractContextManager[object]):
 
     def run_pending(self) -> None:
         """Run the pending hook calls. They may block, so the caller must hold no lock."""
+        if self.has_pending():
+            for call in self.take_each_pending():
+                call()
+
+    def has_pending(self) -> bool:
+        """Return whether any calls may be pending. This is much quicker than a loop over none."""
+        return bool(self._pending or self._pending_by_loop)
+
+    def take_each_pending(self) -> Iterator[Call]:
+        """Remove and yield the calls that this thread may make, one at a time."""
         for loop, calls in tuple(self._pending_by_loop.items()):
             if not loop.is_open:
                 self._pending_by_loop.pop(loop, None)
             if not loop.is_open or loop is submit_scope.get():
-                for call in take_each(calls):
-                    call()
-        if self._pending:
-            for call in take_each(self._pending):
-                call()
+                yield from take_each(calls)
+        yield from take_each(self._pending)
 
     def call(self, hook: Hook, *arguments: Any) -> None:
         """Call a hook inside the context managers from `self.contexts`.

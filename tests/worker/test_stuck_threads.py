@@ -1,4 +1,4 @@
-"""The log and the task show where a handler was when its time was up."""
+"""The log and the task show where a handler or a hook was when its time was up."""
 
 import math
 import threading
@@ -38,21 +38,31 @@ def server():
         yield server
 
 
-def time_out(handler, server, **options):
-    """Return a task whose first attempt has timed out, and the errors that `on_error` got."""
-    clock = FakeClock(sleeping_advances=False)
-    queue = Queue(MemoryStore(clock))
+def worker_of(handler):
+    queue = Queue(MemoryStore(FakeClock(sleeping_advances=False)))
     worker = Worker(queue, threads=1, lease=86400, sweep_interval=None, check=False)
     worker.task("job", timeout_seconds=10)(handler)
-    errors = []
-    worker.on_error(lambda _, error: errors.append(error))
-    task = queue.submit("job", "hunter2", retry_policy=RetryPolicy(initial_seconds=3600), **options)
+    return worker
+
+
+def run_until(is_done, worker, server):
+    """Run a worker, and let time pass once the server is called."""
     thread = threading.Thread(target=worker.run, daemon=True)
     thread.start()
     wait_until(lambda: server.is_called)
-    wait_until(lambda: errors or clock.advance(1))
-    worker.stop()
-    wait_until(lambda: not thread.is_alive())
+    wait_until(lambda: is_done() or worker.queue.store.clock.advance(3))
+    worker.stop(at_once=True)
+    wait_until(lambda: not thread.is_alive() or worker.queue.store.clock.advance(1))
+
+
+def time_out(handler, server, **options):
+    """Return a task whose first attempt has timed out, and the errors that `on_error` got."""
+    worker = worker_of(handler)
+    queue = worker.queue
+    errors = []
+    worker.on_error(lambda _, error: errors.append(error))
+    task = queue.submit("job", "hunter2", retry_policy=RetryPolicy(initial_seconds=3600), **options)
+    run_until(lambda: errors, worker, server)
     return queue.get(task.id), errors
 
 
@@ -110,3 +120,20 @@ def test_a_handler_that_is_stuck_in_a_call_of_buquet_shows_that_call(server):
 
     assert "Queue(HungStore()).paused()" in task.last_traceback
     assert "self.silence.acquire()" in task.last_traceback
+
+
+def test_a_stuck_hook_shows_where_it_is(server, caplog):
+    def send_mail(_):
+        server.hang()
+
+    worker = worker_of(lambda _: None)
+    behind = []
+    worker.on_success(send_mail)
+    worker.on_success(behind.append)
+    worker.queue.submit("job")
+
+    run_until(lambda: behind, worker, server)
+
+    [warning] = [each for each in caplog.records if "was abandoned" in each.message]
+    assert "in send_mail\n" in warning.exc_text
+    assert "self.silence.acquire()" in warning.exc_text

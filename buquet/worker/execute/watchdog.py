@@ -3,6 +3,8 @@
 Python can't stop a thread. It can raise an exception in a thread that is running Python code; one
 that waits in a system call gets it when the call returns. So an abandoned thread may still be
 running. Its result is dropped, and another thread takes its place.
+
+A hook is never interrupted, but its thread is abandoned in the same way.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ from buquet.concurrency.fork import renew_lock_after_fork
 from buquet.concurrency.hosts import current_greenlet
 from buquet.concurrency.shield import Shield, shielded
 from buquet.errors import TaskTimeout
-from buquet.events.hooks import HUNG_HOOK_SECONDS
+from buquet.events.hooks import HUNG_HOOK_SECONDS, HookCall
 from buquet.worker.execute.tracebacks import traceback_to
 from buquet.worker.jobs import Claim
 
@@ -34,19 +36,17 @@ GRACE_BEFORE_ABANDON_SECONDS = 5.0
 """How long a thread has to react to its `TaskTimeout`."""
 
 
-@define(eq=False)
-class TimedAttempt:
-    """An attempt whose time is limited."""
+@define(eq=False, kw_only=True)
+class TimedCall:
+    """A call of user code, by the thread that makes this object, whose time is limited."""
 
-    claim: Claim
-    thread: threading.Thread = field(factory=threading.current_thread)
     shield: Shield = field(factory=shielded)
     deadline: float = math.inf
-    """The monotonic time at which to interrupt the attempt or, once interrupted, to abandon it."""
+    """The monotonic time at which to interrupt the call or, once interrupted, to abandon it."""
     is_interrupted: bool = False
     is_abandoned: bool = False
     is_over: bool = False
-    """Whether the handler has returned."""
+    """Whether the call has returned."""
     _thread_id: int = field(factory=threading.get_ident, init=False)
     _greenlet: Any = field(factory=current_greenlet, init=False)
 
@@ -59,47 +59,70 @@ class TimedAttempt:
         return TimeoutError("the thread is stuck here").with_traceback(traceback_to(frame))
 
 
-class Watchdog:
-    """Interrupts overdue attempts, and calls `on_abandoned` for any that do not react."""
+@define(eq=False)
+class TimedAttempt(TimedCall):
+    """An attempt whose time is limited."""
 
-    def __init__(self, clock: Clock, on_abandoned: Callable[[TimedAttempt], None]) -> None:
+    claim: Claim
+    thread: threading.Thread = field(factory=threading.current_thread)
+
+    def __str__(self) -> str:
+        return f"task {self.claim.task.id}"
+
+
+@define(eq=False)
+class TimedHook(TimedCall):
+    """A call of a hook by a pool thread."""
+
+    hook_call: HookCall
+    is_interrupted: bool = True
+    """True from the start, so that the watchdog goes straight to abandoning the thread."""
+
+    def __str__(self) -> str:
+        return f"the hook {self.hook_call}"
+
+
+class Watchdog:
+    """Interrupts overdue calls, and calls `on_abandoned` for any that do not react."""
+
+    def __init__(self, clock: Clock, on_abandoned: Callable[[TimedCall], None]) -> None:
         self._clock = clock
         self._on_abandoned = on_abandoned
         self._lock = threading.Lock()
         renew_lock_after_fork(self)
-        self._attempts: set[TimedAttempt] = set()
+        self._calls: set[TimedCall] = set()
         self._wake_up = clock.event()
         self._next_check = math.inf
         self._is_stopped = False
 
-    def arm(self, attempt: TimedAttempt, seconds: float) -> None:
-        """Start to watch an attempt of the calling thread.
+    def arm(self, call: TimedCall, seconds: float) -> None:
+        """Start to watch a call of the calling thread.
 
         Raises:
-            TaskTimeout: if the time is up before the attempt has started.
+            TaskTimeout: if the time is up before the call has started.
         """
-        with attempt.shield:
-            attempt.deadline = self._clock.monotonic() + seconds
+        with call.shield:
+            call.deadline = self._clock.monotonic() + seconds
             with self._lock:
-                self._attempts.add(attempt)
-                is_sooner = attempt.deadline < self._next_check
-                self._next_check = min(attempt.deadline, self._next_check)
+                self._calls.add(call)
+                is_sooner = call.deadline < self._next_check
+                self._next_check = min(call.deadline, self._next_check)
             if is_sooner:
                 self._wake_up.set()
 
-    def disarm(self, attempt: TimedAttempt) -> None:
-        """Stop watching the attempt of the calling thread, and revoke a pending `TaskTimeout`.
+    def disarm(self, call: TimedCall) -> None:
+        """Stop watching the call of the calling thread, and revoke a pending `TaskTimeout`.
 
         Raises:
             TaskTimeout: if it arrives at the last moment. Then call this again.
         """
-        with attempt.shield, self._lock:
-            self._attempts.discard(attempt)
-            attempt.is_over = True
-        attempt.shield.clear()
+        with call.shield, self._lock:
+            self._calls.discard(call)
+            call.is_over = True
+        call.shield.clear()
 
     def run(self, check_hooks: Callable[[], None]) -> None:
-        """Watch until `stop` is called. Hooks have no timeout, so they are only checked."""
+        """Watch until `stop` is called. `check_hooks` warns of slow hooks in any thread."""
         while not self._is_stopped:
             check_hooks()
             self._wake_up.wait(min(self._enforce_timeouts(), HUNG_HOOK_SECONDS))
@@ -111,37 +134,34 @@ class Watchdog:
         self._wake_up.set()
 
     def _enforce_timeouts(self) -> float:
-        """Interrupt or abandon overdue attempts. Return how many seconds to wait for the next."""
+        """Interrupt or abandon overdue calls. Return how many seconds to wait for the next."""
         now = self._clock.monotonic()
         abandoned = []
         with self._lock:
-            for attempt in [each for each in self._attempts if each.deadline <= now]:
-                if attempt.is_interrupted:
-                    attempt.is_abandoned = True
-                    self._attempts.discard(attempt)
-                    abandoned.append(attempt)
+            for call in [each for each in self._calls if each.deadline <= now]:
+                if call.is_interrupted:
+                    call.is_abandoned = True
+                    self._calls.discard(call)
+                    abandoned.append(call)
                 else:
-                    attempt.is_interrupted = True
-                    attempt.deadline = now + GRACE_BEFORE_ABANDON_SECONDS
-                    attempt.shield.interrupt(TaskTimeout)
-        for attempt in abandoned:
-            self._abandon(attempt, now)
+                    call.is_interrupted = True
+                    call.deadline = now + GRACE_BEFORE_ABANDON_SECONDS
+                    call.shield.interrupt(TaskTimeout)
+        for call in abandoned:
+            self._abandon(call, now)
         with self._lock:
-            # A future check stays even if its attempt is over, so short attempts need no wake-up.
+            # A future check stays even if its call is over, so short calls need no wake-up.
             if self._next_check <= now:
-                self._next_check = min((each.deadline for each in self._attempts), default=math.inf)
+                self._next_check = min((each.deadline for each in self._calls), default=math.inf)
             return max(self._next_check - now, 0)
 
-    def _abandon(self, attempt: TimedAttempt, now: float) -> None:
+    def _abandon(self, call: TimedCall, now: float) -> None:
         try:
-            self._on_abandoned(attempt)
+            self._on_abandoned(call)
         except RuntimeError:
-            logger.exception(
-                "The thread that is stuck with task %s can't be replaced yet.",
-                attempt.claim.task.id,
-            )
+            logger.exception("The thread that is stuck with %s can't be replaced yet.", call)
             with self._lock:
                 # A thread that has returned meanwhile may have seen the flag, and ended.
-                attempt.is_abandoned = attempt.is_over
-                attempt.deadline = now + REPLACE_THREAD_RETRY_SECONDS
-                self._attempts.add(attempt)
+                call.is_abandoned = call.is_over
+                call.deadline = now + REPLACE_THREAD_RETRY_SECONDS
+                self._calls.add(call)

@@ -9,6 +9,7 @@ from itertools import count
 
 from buquet.client.queue import Queue
 from buquet.errors import TooManyLostThreads
+from buquet.events.hooks import HookCall
 from buquet.handlers.hooks import TaskHooks
 from buquet.worker.claim.claimed_batch import ClaimContext
 from buquet.worker.claim.claims import Claims
@@ -19,7 +20,7 @@ from buquet.worker.execute.isolation.children import ChildPool
 from buquet.worker.execute.processes import exit_if_forked
 from buquet.worker.execute.runner import Runner
 from buquet.worker.execute.tracebacks import exc_info
-from buquet.worker.execute.watchdog import TimedAttempt, Watchdog
+from buquet.worker.execute.watchdog import TimedAttempt, TimedCall, TimedHook, Watchdog
 from buquet.worker.heartbeat import Heartbeat
 from buquet.worker.jobs import Claim, Outcome, must_run_alone, released
 from buquet.worker.messages import Candidate, WaitReason
@@ -27,6 +28,9 @@ from buquet.worker.run.threads import Threads
 from buquet.worker.settings import Settings
 
 logger = logging.getLogger("buquet.worker.run")  # users filter their logs by this name
+
+STUCK_HOOK_SECONDS = 300.0
+"""How long a pool thread may stay in one hook before it is replaced."""
 
 
 class Pool:
@@ -70,8 +74,32 @@ class Pool:
 
     def do_jobs_until_closed(self) -> None:
         """Do jobs until the dispatcher closes. Each pool thread runs this."""
-        while self._do_next_job():
-            self.call_pending_hooks()
+        while self._call_hooks_under_watch() and self._do_next_job():
+            pass
+
+    def _call_hooks_under_watch(self) -> bool:
+        """Call the queued hooks. Return False if this thread was abandoned in one, and must end."""
+        hooks = self._queue.hooks
+        if not hooks.has_pending():
+            return True
+        for call in hooks.take_each_pending():
+            if not isinstance(call, HookCall):  # a log line
+                call()
+            elif not self._call_hook(call):
+                return False
+        return True
+
+    def _call_hook(self, call: HookCall) -> bool:
+        timed = TimedHook(call)
+        self.watchdog.arm(timed, STUCK_HOOK_SECONDS)
+        try:
+            call()
+        finally:
+            exit_if_forked(self._pid)
+            self.watchdog.disarm(timed)
+        if timed.is_abandoned:
+            self._threads.note_abandoned_thread_ended()
+        return not timed.is_abandoned
 
     def call_pending_hooks(self) -> None:
         """Call the queued hooks. If one of them forks, the copy of this process exits."""
@@ -156,7 +184,15 @@ class Pool:
         with self._dispatcher.scheduling() as scheduler:
             return scheduler.verdict(kind).reason is WaitReason.PAUSED
 
-    def _abandon(self, attempt: TimedAttempt) -> None:
+    def _abandon(self, call: TimedCall) -> None:
+        if isinstance(call, TimedAttempt):
+            self._abandon_attempt(call)
+        else:
+            self._abandon_hook(call)
+        if self._threads.lost > self._settings.threads:
+            self._threads.fail(TooManyLostThreads(self._threads.lost))
+
+    def _abandon_attempt(self, attempt: TimedAttempt) -> None:
         """Replace a thread that ignores its timeout. The new thread writes the attempt's result."""
         stuck = attempt.stuck_error()
         task = attempt.claim.task
@@ -175,6 +211,20 @@ class Pool:
             stuck.__traceback__ = None  # or this thread would keep the handler's variables alive
             self.do_jobs_until_closed()
 
-        self._threads.replace(attempt.thread, serve)
-        if self._threads.lost > self._settings.threads:
-            self._threads.fail(TooManyLostThreads(self._threads.lost))
+        self._threads.replace_lost_thread(serve)
+        self._threads.forget(attempt.thread)
+
+    def _abandon_hook(self, hook: TimedCall) -> None:
+        """Replace a thread that is stuck in a hook. A stop still gives it the grace period."""
+        logger.warning(
+            "A thread has been in %s for %.0f s and was abandoned; the hook goes on.",
+            hook,
+            STUCK_HOOK_SECONDS,
+            exc_info=exc_info(hook.stuck_error()),
+        )
+
+        def serve() -> None:
+            self._heartbeat.counters["lost_threads"] += 1
+            self.do_jobs_until_closed()
+
+        self._threads.replace_lost_thread(serve)

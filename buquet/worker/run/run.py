@@ -177,7 +177,7 @@ class Run:
 
         Raises:
             StoreError: if the store can't be used at the start, or, in a burst, at any time.
-            TooManyLostThreads: if too many handlers do not react to their timeouts.
+            TooManyLostThreads: if too many threads are stuck in handlers or hooks.
             BaseException: if a thread of the worker has died of it.
         """
 

@@ -41,7 +41,7 @@ class Threads:
         self.error: BaseException | None = None
         """Why the run must end: usually what the first dead thread raised."""
         self.lost = 0
-        """How many threads were abandoned after a timeout, and are still running."""
+        """How many threads were abandoned in a handler or a hook, and are still running."""
         self._clock = clock
         self._timer = timer
         self._lock = threading.Lock()
@@ -68,7 +68,7 @@ class Threads:
                     run()
             except BaseException as error:  # noqa: BLE001 -- the run raises it again
                 self.fail(error)
-            self._forget(threading.current_thread())
+            self.forget(threading.current_thread())
 
         name = name or f"{group.value}-{next(self._numbers[group])}"
         thread = threading.Thread(target=run_or_fail, name=f"buquet-{name}", daemon=True)
@@ -76,7 +76,7 @@ class Threads:
         try:
             thread.start()
         except RuntimeError:
-            self._forget(thread)
+            self.forget(thread)
             raise
 
     def start_or_call(self, group: Group, run: Callable[[], None], name: str = "") -> None:
@@ -90,8 +90,8 @@ class Threads:
         """Run a scan in the background."""
         self.start_or_call(Group.SWEEPS, scan, "scan")
 
-    def replace(self, thread: threading.Thread, serve: Callable[[], None]) -> None:
-        """Abandon a thread of the pool, and start another in its place.
+    def replace_lost_thread(self, serve: Callable[[], None]) -> None:
+        """Count a thread of the pool as lost, and start another in its place.
 
         Raises:
             RuntimeError: if the system has no more threads.
@@ -99,10 +99,9 @@ class Threads:
         self.start(Group.POOL, serve)
         with self._lock:
             self.lost += 1
-        self._forget(thread)
 
     def note_abandoned_thread_ended(self) -> None:
-        """Note that an abandoned thread has finished its task, and will end."""
+        """Note that an abandoned thread has returned from its handler or hook, and will end."""
         with self._lock:
             self.lost -= 1
 
@@ -132,6 +131,7 @@ class Threads:
             self._changed.clear()
         return True
 
-    def _forget(self, thread: threading.Thread) -> None:
+    def forget(self, thread: threading.Thread) -> None:
+        """Wait no longer for a thread."""
         self._running.pop(thread, None)
         self._changed.set()
