@@ -7,6 +7,7 @@ which overrides the file. The file also declares the schedules for `buquet sched
 
 from __future__ import annotations
 
+import os
 import re
 import sys
 import tomllib
@@ -303,5 +304,6 @@ def _config_files_nearest_first() -> Iterator[Path]:
         return
     for folder in (current, *current.parents):
         for name in (CONFIG_FILE_NAME, PYPROJECT):
-            if (folder / name).is_file():
+            # Before Python 3.14, `Path.is_file` raises in a folder that this user may not enter.
+            if os.path.isfile(folder / name):  # noqa: PTH113
                 yield folder / name

@@ -122,6 +122,18 @@ def test_a_file_that_this_user_may_not_see_is_not_taken_for_a_new_one(
     assert len(result.stderr.splitlines()) == 1
 
 
+def test_a_command_runs_in_a_folder_that_this_user_may_not_see(
+    cli: Cli, url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """That is where `sudo -u app buquet …` starts if root types it at home."""
+    with shut_out(tmp_path / "theirs") as folder, monkeypatch.context() as patch:
+        patch.setattr(Path, "cwd", lambda: folder)  # only root could change to it
+        result = cli("config", "show")
+
+    assert result.exit_code == 0, result.stderr
+    assert url in result.stdout
+
+
 def test_a_file_that_is_no_queue_is_unsuitable(command: Cli, tmp_path: Path) -> None:
     (tmp_path / "notes.txt").write_text("these are notes, and no database\n" * 100)
 
