@@ -329,7 +329,7 @@ class Queue:
 
         A dead worker stays listed for a while: see `WorkerRecord.is_lapsed_at`.
         """
-        return tuple(self.ledger.workers.all())
+        return self.inspector.workers()
 
     @overload
     def wait(  # type: ignore[overload-overlap]  # a str is an iterable too: it is taken for an id

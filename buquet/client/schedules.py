@@ -12,6 +12,7 @@ from attrs import evolve, field, frozen
 
 from buquet.client.intake import Intake
 from buquet.client.planner import PLAN_AHEAD, Planner
+from buquet.client.query.read_ahead import read_each
 from buquet.client.submit import build, insert
 from buquet.clock import EPOCH
 from buquet.core import cron, keys, payload
@@ -169,7 +170,8 @@ class Schedules:
 
     def __iter__(self) -> Iterator[Schedule]:
         """Read all schedules, by name."""
-        return (it.schedule for it in map(self._records.current, self._records.listed()) if it)
+        found = read_each(self._ledger.store, self._records.current, self._records.listed())
+        return iter([saved.schedule for saved in found if saved])
 
     def get(self, name: str) -> Schedule:
         """Read a schedule.

@@ -15,6 +15,7 @@ from operator import itemgetter
 from attrs import define, evolve, field
 
 from buquet.clock import EPOCH
+from buquet.concurrency.fan_out import act_on_each
 from buquet.concurrency.shield import shielded
 from buquet.core import codec, keys
 from buquet.core.model import Batch, Task, TaskStatus
@@ -136,20 +137,25 @@ class WorkerRecords:
     # --- all workers
 
     def all(
-        self, *, silent_at: datetime | None = None, listing: Iterable[Listed] | None = None
+        self,
+        *,
+        silent_at: datetime | None = None,
+        listing: Iterable[Listed] | None = None,
+        threads: int = 1,
     ) -> Iterator[WorkerRecord]:
-        """Read the records of all workers.
+        """Read the records of all workers, `threads` at a time.
 
         With `silent_at`, skip workers that wrote a heartbeat within `ALIVE_IF_SEEN_WITHIN` before
         that time. `listing` saves a request if the records have just been listed.
         """
         if listing is None:
             listing = walk(self._store, keys.WORKERS)
-        for listed in listing:
-            if silent_at is None or silent_at - listed.modified >= ALIVE_IF_SEEN_WITHIN:
-                record = self.read(listed.key.removeprefix(keys.WORKERS).removesuffix(".json"))
-                if record is not None:
-                    yield record
+        worker_ids = (
+            listed.key.removeprefix(keys.WORKERS).removesuffix(".json")
+            for listed in listing
+            if silent_at is None or silent_at - listed.modified >= ALIVE_IF_SEEN_WITHIN
+        )
+        yield from filter(None, act_on_each(self.read, worker_ids, name="read", threads=threads))
 
     def live(self, now: datetime, *, but: str) -> list[WorkerRecord]:
         """Return the other live workers, with one listing.

@@ -44,7 +44,7 @@ def list_schedules(session: Session) -> None:
     with session.queue() as queue:
         now = queue.now()
         found = list(queue.schedules)
-        last = {each.name: queue.inspector.last_run(each, now) for each in found}
+        last = queue.inspector.last_runs(found, now)
     if session.as_json:
         show.say_json([_as_json(each, now) | _last_run_as_json(last[each.name]) for each in found])
     elif not found:

@@ -14,6 +14,7 @@ from operator import attrgetter
 
 from attrs import define, field, frozen
 
+from buquet.client.query.read_ahead import reading_threads
 from buquet.client.query.selection import Selection
 from buquet.clock import EPOCH
 from buquet.core import keys
@@ -156,7 +157,8 @@ class ListedCandidates:
         last_of_few = f"{keys.BATCHES}{0x10000 * PAGE // SMALL_QUEUE_BATCHES:04x}"
         are_many = len(first) == PAGE and first[-1].key < last_of_few
         if are_many and TaskStatus.COMPLETED in self._wanted.statuses:
-            records = (*self._workers.all(), *self._workers.stopped())
+            threads = reading_threads(self._store)
+            records = (*self._workers.all(threads=threads), *self._workers.stopped())
             reported = _newest_first(chain.from_iterable(map(self._from_heartbeat, records)))
             # What an idle worker did long ago is not recent if others, now gone, have worked since.
             floor = sorted(each.modified for each in first)[-MAX_BATCHES_READ_UNFILTERED]

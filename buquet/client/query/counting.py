@@ -13,6 +13,7 @@ from attrs import define, evolve, field
 
 from buquet.client.query import listing, sql
 from buquet.client.query.listing import EndedIndex
+from buquet.client.query.read_ahead import read_each
 from buquet.client.query.selection import QueueFilter, Selection
 from buquet.client.query.stats import (
     Counts,
@@ -291,7 +292,7 @@ class _TaskCounter:
             if size < len(listed):
                 self.sampled.append(status)
             sample = (listed[step * len(listed) // size] for step in range(size))
-            tasks = chain.from_iterable(index.tasks_of(key, modified) for key, modified in sample)
+            tasks = index.tasks_of_each(sample)
             for names, seen in Counter((task.task_type, task.name) for task in tasks).items():
                 self.tally.counts_of(*names).ended[status] += round(seen * len(listed) / size)
 
@@ -394,4 +395,5 @@ def read_busiest_limits(
             task_name=names.get(key, ""),
         )
 
-    return tuple(map(read, in_use[:MAX_REPORTED_LIMITS])), len(in_use[MAX_REPORTED_LIMITS:])
+    busiest = read_each(ledger.store, read, in_use[:MAX_REPORTED_LIMITS])
+    return tuple(busiest), len(in_use[MAX_REPORTED_LIMITS:])

@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from datetime import datetime
 from fnmatch import fnmatchcase
+from functools import partial
 from itertools import islice, pairwise
 from operator import attrgetter
 
@@ -16,6 +17,7 @@ from attrs import evolve
 from buquet.client.query import counting, listing
 from buquet.client.query.arguments import HandlerLookup
 from buquet.client.query.estimate import estimate_list
+from buquet.client.query.read_ahead import read_each, reading_threads
 from buquet.client.query.selection import Filters, QueueFilter, Selection
 from buquet.client.query.stats import LateCount, LimitUse, Stats
 from buquet.client.query.tree import Node, TreeReader
@@ -80,7 +82,7 @@ class Inspector:
         """
         now = self._ledger.now()
         age = self._ledger.store.clock.monotonic() - self._opened_at
-        records = self._ledger.workers.all() if workers is None else workers
+        records = self.workers() if workers is None else workers
         alive = [each for each in records if not each.is_lapsed_at(now)]
         newer = (each for each in alive if (now - each.started_at).total_seconds() <= age)
         return {
@@ -170,11 +172,12 @@ class Inspector:
 
     def count_stale_entries(self, limit: int) -> int:
         """Count how many of the first `limit` entries are outdated: their batch has moved on."""
-        entries = (each.entry for each in islice(self._ledger.entries(), limit))
-        return sum(
-            index.entry_state(entry, self.batch(entry.batch_id)) is EntryState.STALE
-            for entry in entries
-        )
+
+        def is_stale(entry: keys.Entry) -> bool:
+            return index.entry_state(entry, self.batch(entry.batch_id)) is EntryState.STALE
+
+        entries = [each.entry for each in islice(self._ledger.entries(), limit)]
+        return sum(read_each(self._ledger.store, is_stale, entries))
 
     def count_unindexed(self, limit: int) -> int:
         """Count the unfinished batches without an entry, among `limit` recently changed batches."""
@@ -187,7 +190,7 @@ class Inspector:
 
         sample = sorted(store.list(keys.BATCHES), key=attrgetter("modified"))[-limit:]
         batch_ids = (keys.batch_id_of(listed.key) for listed in sample)
-        return sum(lacks_entry(batch_id) for batch_id in batch_ids if batch_id)
+        return sum(read_each(store, lacks_entry, filter(None, batch_ids)))
 
     def tasks(
         self,
@@ -228,6 +231,11 @@ class Inspector:
         batch = self.readable_batch(schedule.batch_id(due)) if due else None
         return batch.tasks[0] if batch and batch.tasks else None
 
+    def last_runs(self, schedules: Collection[Schedule], now: datetime) -> dict[str, Task | None]:
+        """Read the `last_run` of each schedule, by name."""
+        runs = read_each(self._ledger.store, partial(self.last_run, now=now), schedules)
+        return {schedule.name: run for schedule, run in zip(schedules, runs, strict=True)}
+
     def with_payloads(self, task: Task) -> Task:
         """Return a task with its large payloads loaded."""
         return self._ledger.fill(task)
@@ -240,6 +248,10 @@ class Inspector:
         """Read a worker's last heartbeat."""
         return self._ledger.workers.read(worker_id)
 
+    def workers(self) -> tuple[WorkerRecord, ...]:
+        """Read the last heartbeats of all workers."""
+        return tuple(self._ledger.workers.all(threads=reading_threads(self._ledger.store)))
+
     def with_task_names(self, workers: Collection[WorkerRecord]) -> tuple[WorkerRecord, ...]:
         """Return workers' records, with the task names that older workers omit filled in."""
         now = self._ledger.now()
@@ -247,8 +259,10 @@ class Inspector:
         unnamed = (
             task_id for record in live for task_id in record.running if task_id not in record.names
         )
-        batch_ids = dict.fromkeys(map(keys.batch_id_of_task, unnamed))
-        batches = map(self.readable_batch, islice(batch_ids, MAX_READS_FOR_TASK_NAMES))
+        batch_ids = list(dict.fromkeys(map(keys.batch_id_of_task, unnamed)))
+        batches = read_each(
+            self._ledger.store, self.readable_batch, batch_ids[:MAX_READS_FOR_TASK_NAMES]
+        )
         names = {task.id: task.name for batch in batches if batch for task in batch.tasks}
         names |= {
             task_id: str(name) for record in workers for task_id, name in record.names.items()

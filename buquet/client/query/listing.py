@@ -17,10 +17,9 @@ from attrs import define, evolve, field
 
 from buquet.client.query import sql
 from buquet.client.query.candidates import CandidateBatch, ListedCandidates
-from buquet.client.query.read_ahead import ReadAhead
+from buquet.client.query.read_ahead import ReadAhead, read_each, reading_threads
 from buquet.client.query.selection import Selection
 from buquet.clock import EPOCH
-from buquet.concurrency.fan_out import DEFAULT_THREADS
 from buquet.core import keys
 from buquet.core.index import ABANDONED_ENTRY_AGE, INDEXED_STATUSES
 from buquet.core.keys import EndedKey, Entry, minute_of
@@ -29,7 +28,7 @@ from buquet.core.timing import ended_at
 from buquet.errors import StoreAccessDenied
 from buquet.ledger.ledger import Ledger
 from buquet.ledger.reader import SINGLE_BATCH_ERRORS, Loaded
-from buquet.store import Listed, MemoryStore, Store, Stored, walk
+from buquet.store import Listed, Store, Stored, walk
 from buquet.store.base import PAGE, SqlStore, StoreProxy
 
 logger = logging.getLogger("buquet.client.query.ended")  # users filter by this name
@@ -103,8 +102,7 @@ class Search:
         self._most = math.inf if isinstance(ledger.store, SqlStore) else most_requests
         self._meter = MeteredStore(ledger.store, self._most)
         self._ledger = ledger if math.isinf(self._most) else Ledger(cast(Store, self._meter))
-        # Threads help only while a store waits for the network.
-        threads = 1 if isinstance(ledger.store, SqlStore | MemoryStore) else DEFAULT_THREADS
+        threads = reading_threads(ledger.store)
         self._ahead = ReadAhead(threads, lambda: self._most - self._meter.spent, advance)
         self._listed: ListedCandidates | None = None
         self._is_exhausted = False
@@ -285,6 +283,17 @@ class EndedIndex:
                 if len(unread) >= ahead.size:
                     yield from read()
         yield from read()
+
+    def tasks_of_each(self, listed: Iterable[tuple[EndedKey, datetime]]) -> Iterator[Task]:
+        """Iterate over the tasks that some keys refer to, reading their batches in parallel."""
+        # The keys of one batch take turns, so that all but the first find it in the cache.
+        found = read_each(
+            self._ledger.store,
+            lambda each: self.tasks_of(*each),
+            listed,
+            key=lambda each: each[0].batch_id,
+        )
+        return chain.from_iterable(found)
 
     def walk(
         self, status: TaskStatus, since: int, until: int | None = None

@@ -1,13 +1,15 @@
-"""Reads the batches of a list in parallel, in rounds that grow as the list is read."""
+"""Reads objects in parallel: all at once, or for a list in rounds that grow as it is read."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import TypeVar
 
 from attrs import define, field
 
-from buquet.concurrency.fan_out import act_on_each
+from buquet.concurrency.fan_out import DEFAULT_THREADS, act_on_each
+from buquet.store import MemoryStore, Store
+from buquet.store.base import SqlStore
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -22,6 +24,21 @@ MAX_READS_PER_THREAD = 8
 REQUESTS_PER_READ = 4
 """What a round allows for each batch. Rounds shrink to one batch as a budget of requests runs out,
 so that no race between threads decides where a list ends."""
+
+
+def reading_threads(store: Store) -> int:
+    """Return how many threads should read a store. They help only while it waits for a network."""
+    return 1 if isinstance(store, SqlStore | MemoryStore) else DEFAULT_THREADS
+
+
+def read_each(
+    store: Store, read: Callable[[T], R], items: Iterable[T], key: Callable[[T], object] = id
+) -> Iterator[R]:
+    """Read all items in parallel, and yield the results in order. Those with one `key` take turns.
+
+    Threads read ahead of the caller, which should therefore take every result.
+    """
+    return act_on_each(read, items, name="read", threads=reading_threads(store), key=key)
 
 
 @define

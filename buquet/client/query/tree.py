@@ -8,6 +8,7 @@ from itertools import islice
 from attrs import frozen
 
 from buquet.client.query.listing import read_batch
+from buquet.client.query.read_ahead import read_each
 from buquet.core import id_runs
 from buquet.core.dependencies import has_failed, tasks_in
 from buquet.core.model import Task, TaskStatus
@@ -55,6 +56,7 @@ class TreeReader:
     """Reads the dependency tree of one task, limited in depth, size and number of reads."""
 
     def __init__(self, ledger: Ledger) -> None:
+        self._store = ledger.store
         self._needs = ledger.dependencies.needs
         self._read = cache(partial(read_batch, ledger))
         self._nodes_left = MAX_NODES
@@ -69,8 +71,10 @@ class TreeReader:
         are_done = is_strict and task.started_at is not None
         reads = MAX_BATCHES_READ - self._read.cache_info().currsize if depth < MAX_DEPTH else 0
         found: dict[str, Task | None] = {}
-        for batch_id, own in runs[start : start + reads]:
-            found |= tasks_in(self._read(batch_id), own)
+        own_by_batch = dict(runs[start : start + reads])
+        batches = read_each(self._store, self._read, own_by_batch)
+        for batch, own in zip(batches, own_by_batch.values(), strict=True):
+            found |= tasks_in(batch, own)
         order = sorted(
             found,
             key=lambda task_id: (not has_failed(found[task_id]), _has_completed(found[task_id])),
