@@ -93,7 +93,7 @@ class Settings:
     task_types: tuple[str, ...] | None = None
     """The types that the worker runs; None for all that have a handler."""
     max_tasks: int | None = field(default=None, validator=optional(_count(10**9)))
-    """After how many tasks the worker stops; None for no limit."""
+    """How many tasks the worker starts. It stops when they have ended. None for no limit."""
     max_time: timedelta | None = field(
         default=None,
         converter=_as_timedelta,

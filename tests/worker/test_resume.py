@@ -6,11 +6,9 @@ from collections import Counter
 from contextlib import suppress
 
 import pytest
-from attrs import evolve
 
-from buquet import PermanentError, Queue, RescheduleError, Worker, WorkerStopping, connect
-from buquet.store import MemoryStore
-from buquet.testing import Crash, FakeClock, FaultyStore
+from buquet import PermanentError, RescheduleError, Worker, WorkerStopping, connect
+from buquet.testing import Crash, FaultyStore
 from tests.support.helpers import World, wait_until, work
 
 
@@ -124,42 +122,3 @@ def test_a_task_past_its_deadline_gets_the_grace_period(monkeypatch, at_once, en
 
     task = queue.get(task.id)
     assert (task.status, task.expiry_reason) == end
-
-
-def test_under_max_tasks_a_handler_can_clean_up_before_the_grace_period_ends():
-    clock = FakeClock(sleeping_advances=False)
-    queue = Queue(MemoryStore(clock))
-    lease_lost = []
-
-    def handler(input, context):
-        wait_until(lambda: worker._run.dispatcher.is_closed)
-        clock.advance(worker.settings.grace * 0.8)
-        try:
-            context.raise_if_stopping()
-        finally:
-            lease_lost.append(context.lease_lost)
-
-    task = queue.submit("job")
-    worker = worker_of(queue, handler)
-    worker.settings = evolve(worker.settings, max_tasks=1)
-    worker.run()
-
-    assert (queue.get(task.id).status, lease_lost) == ("pending", [False])
-
-
-def test_the_last_of_max_tasks_goes_on_until_the_worker_is_told_to_stop():
-    def handler(input, context):
-        wait_until(lambda: worker._run.dispatcher.is_closed)
-        context.raise_if_stopping()
-        context.report_progress(0.5)
-        worker.stop()
-        context.raise_if_stopping()
-
-    queue = connect("memory:")
-    task = queue.submit("job")
-    worker = worker_of(queue, handler)
-    worker.settings = evolve(worker.settings, max_tasks=1)
-    worker.run()
-
-    task = queue.get(task.id)
-    assert (task.status, task.attempt, task.last_progress.fraction) == ("pending", 0, 0.5)

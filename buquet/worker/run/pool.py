@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import logging
+import math
 import os
-from collections.abc import Callable
 from itertools import count
 
 from buquet.client.queue import Queue
@@ -59,8 +59,7 @@ class Pool:
         self._pid = os.getpid()
         self._task_numbers = count(1)
         self.is_at_max_tasks = False
-        self.must_stop: Callable[[], bool] = lambda: False
-        """Tells whether the run has a reason to stop other than `max_tasks`."""
+        self._handlers_give_up_at = math.inf
         self.watchdog = Watchdog(context.ledger.store.clock, self._abandon)
         self._runner = Runner(
             queue=queue,
@@ -141,8 +140,7 @@ class Pool:
         number = next(self._task_numbers)
         max_tasks = self._settings.max_tasks
         if number == max_tasks:
-            self.is_at_max_tasks = True
-            self._dispatcher.timer.wake()
+            self._reach_max_tasks()
         claim.on_new_progress = self._heartbeat.wake
         claim.is_worker_stopping = self._is_stopping
         is_one_too_many = max_tasks is not None and number > max_tasks
@@ -152,7 +150,17 @@ class Pool:
             return False
         self._finish(outcome)
         del outcome  # its traceback leads back to this frame, and the cycle would keep both
+        if self.is_at_max_tasks:  # the poll loop ends the run after its last claim
+            self._dispatcher.timer.wake()
         return True
+
+    def _reach_max_tasks(self) -> None:
+        """Claim no more tasks. The run goes on until its claims have ended."""
+        self._dispatcher.stop_claiming()
+        self.is_at_max_tasks = True
+        # Not at once: the last task has just started, and needs time to get anywhere.
+        grace = self._settings.grace.total_seconds()
+        self._handlers_give_up_at = self._ledger.store.clock.monotonic() + grace
 
     def _finish(self, outcome: Outcome) -> None:
         if outcome.claim.has_changed_pauses:
@@ -170,12 +178,8 @@ class Pool:
 
     def _is_stopping(self) -> bool:
         """Return whether handlers should give up their tasks."""
-        if not self._dispatcher.is_closed:  # this worker would claim them again
-            return False
-        if self.must_stop() or not self.is_at_max_tasks:
-            return True
-        # A run reaches `max_tasks` as its last task starts, which needs time to get anywhere.
-        return self._threads.grace_seconds_left() < self._settings.grace.total_seconds() / 4
+        now = self._ledger.store.clock.monotonic()
+        return self._dispatcher.is_closed or now >= self._handlers_give_up_at
 
     def _is_paused(self, kind: str) -> bool:
         self._heartbeat.read_own_pauses()

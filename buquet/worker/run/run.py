@@ -181,12 +181,11 @@ class Run:
             BaseException: if a thread of the worker has died of it.
         """
 
-        def must_stop() -> bool:
-            is_over = not self.dispatcher.seconds_left()
-            return stop.is_set() or is_over or self.threads.error is not None
-
         def should_stop() -> bool:
-            return self.pool.is_at_max_tasks or must_stop()
+            is_over = not self.dispatcher.seconds_left()
+            # A task that `max_tasks` cut off might be cut off by every later run too.
+            has_done_enough = self.pool.is_at_max_tasks and not self.claims.all()
+            return stop.is_set() or is_over or has_done_enough or self.threads.error is not None
 
         def first_beat() -> None:
             self._children.check(should_stop)
@@ -195,7 +194,6 @@ class Run:
             if isinstance(self._ledger.store, SqlStore):  # this worker may never sweep
                 self._ledger.store.add_time_index()
 
-        self.pool.must_stop = must_stop
         burst = Burst(self._queue, self._context, self.poller, self.registration)
         with self._children, self.registration.registered(first_beat, self.claims.observe):
             try:

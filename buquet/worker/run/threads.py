@@ -111,10 +111,6 @@ class Threads:
             end = self._clock.monotonic() + grace.total_seconds()
             self._grace_ends_at = min(self._grace_ends_at, end)
 
-    def grace_seconds_left(self) -> float:
-        """Return how long the grace period may still last."""
-        return self._grace_ends_at - self._clock.monotonic()
-
     def skip_grace(self) -> None:
         """End the grace period now."""
         self.begin_grace(timedelta(0))
