@@ -11,6 +11,7 @@ from typing import Any
 
 from attrs import evolve, field, frozen
 
+from buquet.core.attempts import RecentAttempts
 from buquet.core.calls import DJANGO_PREFIX, queue_in_type
 from buquet.core.iterables import as_tuple
 from buquet.core.times import moment, require_timezone
@@ -106,6 +107,10 @@ class WorkerRecord:
     poll_max: float | None = field(default=None, repr=False)
     """Its `poll_max` in seconds. Workers with the same value share the polls that no ring prompts.
     It is None for those that don't: bursts, drains, and workers of 0.4 and earlier."""
+    attempts: tuple[RecentAttempts, ...] = field(default=(), repr=False)
+    """The last attempts of each type that has failed lately. Versions up to 0.6 report none."""
+    stalled_since: datetime | None = field(default=None, validator=require_timezone, repr=False)
+    """Since when each heartbeat has found all threads taken, and no task has completed."""
     extra: Mapping[str, Any] = field(factory=dict, repr=False)
 
     @property

@@ -23,6 +23,7 @@ from buquet.ledger.ledger import Ledger
 from buquet.worker.claim.claims import Claims
 from buquet.worker.jobs import Claim, Lease
 from buquet.worker.messages import SchedulerStatus
+from buquet.worker.vital_signs import VitalSigns
 
 logger = logging.getLogger(__name__)
 
@@ -79,6 +80,7 @@ class Heartbeat:
     """The queue's control record, as this heartbeat last read it and told the scheduler."""
     counters: Counter[str] = field(factory=Counter, init=False)
     """How many tasks the worker has completed, failed and so on. Each beat publishes the counts."""
+    vital_signs: VitalSigns = field(factory=VitalSigns, init=False)
     _ended_by_minute_and_status: Counter[tuple[int, TaskStatus]] = field(
         factory=Counter, init=False
     )
@@ -149,6 +151,10 @@ class Heartbeat:
             counters=dict(self.counters),
             ended=self._ended_per_minute(now),
             recent=self._recent_end_time_by_batch(),
+            attempts=self.vital_signs.recent_attempts(now),
+            stalled_since=self.vital_signs.check_for_stall(
+                now, has_free_thread=status.has_free_thread
+            ),
         )
         self._etag = self._ledger.workers.write(self._record, self._etag)
         # With a margin, since the clocks of others may be a little ahead.

@@ -206,6 +206,7 @@ class SchedulerStatus(NamedTuple):
 
     limits: tuple[str, ...]
     held_back: tuple[str, ...]
+    has_free_thread: bool = True
 
 
 class BurstStatus(NamedTuple):

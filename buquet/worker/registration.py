@@ -89,7 +89,7 @@ class Registration(Forkable):
             self._call_hooks(queue.hooks.call_and_log_errors, self._hooks.shutdown)
             raise
         logger.info("Worker %s has started.", worker_id)
-        self._observers = [observer, self._count]
+        self._observers = [observer, self._count, self._note_attempts]
         queue.ledger.observers.extend(self._observers)
         queue.reporter.running[worker_id] = self._hooks
         watch_forks(self)
@@ -145,6 +145,16 @@ class Registration(Forkable):
                 self.postponed.pop(task.id, None)
             elif self._keeps_postponed and is_postponed and revision.by == self._id:
                 self.postponed[task.id] = task.available_at
+
+    def _note_attempts(self, commit: Commit) -> None:
+        """Tell the heartbeat of the attempts of this worker that a commit completes or fails."""
+        signs = self._heartbeat.vital_signs
+        for task, revision in commit.revisions:
+            if revision.event == "completed" and revision.by == self._id:
+                signs.note_attempt(task.name, revision.at, has_failed=False)
+        for error in commit.errors.values():
+            if error.is_failure and error.task.worker_id == self._id:
+                signs.note_attempt(error.task.name, commit.at, has_failed=True)
 
     def _counts_writes_of(self, author: str) -> bool:
         """Return whether this worker counts the tasks that `author` has ended.

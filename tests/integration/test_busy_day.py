@@ -131,6 +131,12 @@ class Day:
         await_logged("row", worker=worker)
         await_logged("hook completed", worker=worker, name="letter")
         await_logged("hook completed", worker=worker, name="code")
+        self.see_no_outage()
+
+    def see_no_outage(self):
+        """A backlog in which some tasks fail is an ordinary day, and `doctor` must say so."""
+        levels = {finding["check"]: finding["level"] for finding in command("doctor")}
+        assert (levels["threads"], levels["outcomes"]) == ("ok", "ok")
 
     def deploy(self, old, new):
         self.start_worker(new)

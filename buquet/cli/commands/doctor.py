@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from datetime import timedelta
+from functools import cache
 from itertools import chain, starmap
 
 import typer
 from attrs import asdict
 from rich.text import Text
 
+from buquet.cli.commands.outage_checks import check_outcomes, check_threads, stalled_workers
 from buquet.cli.commands.stats import live_workers
 from buquet.cli.commands.store_checks import (
     Finding,
@@ -22,10 +24,11 @@ from buquet.cli.commands.store_checks import (
 from buquet.cli.output import show
 from buquet.cli.output.pauses import pause_notice
 from buquet.cli.session import Session
-from buquet.client.query.stats import total_late
+from buquet.client.query.stats import Stats, total_late
 from buquet.client.queue import Queue
 from buquet.client.schedule_sync import describe_undeclared, undeclared_schedules
 from buquet.core import texts
+from buquet.core.calls import describe_type
 from buquet.core.records import ALL_TASK_TYPES, pause_ends
 from buquet.errors import BuquetError
 from buquet.process.exits import FAILED
@@ -37,11 +40,14 @@ TASK_OVERDUE_AFTER = timedelta(minutes=5)
 MAX_ENTRIES_CHECKED = 50
 """How many index entries are compared with their batches, and batches with their entries."""
 
+GetStats = Callable[[], Stats]
+"""A function that returns the counts of a queue, and reads them only once."""
+
 _LEVEL_STYLES = {Level.OK: "green", Level.WARN: "yellow", Level.FAIL: "bold red"}
 
 
 def doctor(session: Session) -> None:
-    """Check the store, permissions, workers and waiting tasks.
+    """Check the store, permissions, workers, waiting tasks and recent failures.
 
     Lines that start with warn or fail say what to do. The exit code is 1 if a check fails. The
     checks leave nothing in the store.
@@ -73,10 +79,13 @@ def _show_finding(finding: Finding) -> None:
 
 def examine_queue(queue: Queue, *, is_site: bool = False) -> Iterator[Finding]:
     """Check the store and, if it works, its contents."""
+    stats = cache(queue.stats)  # on S3, counting takes many requests
     checks = {
         "workers": lambda _: _check_workers(queue, is_site=is_site),
-        "handlers": _check_types_without_worker,
-        "due tasks": _check_overdue_tasks,
+        "handlers": lambda _: _check_types_without_worker(queue, stats),
+        "threads": lambda _: _check_threads(queue, stats),
+        "outcomes": _check_outcomes,
+        "due tasks": lambda _: _check_overdue_tasks(queue, stats),
         "index": _check_index,
         "pauses": _check_pauses,
         "schedules": _check_schedules,
@@ -120,19 +129,28 @@ def _types_with_live_workers(queue: Queue) -> set[str]:
     return {task_type for each in live_workers(queue) for task_type in each.task_types}
 
 
-def _check_types_without_worker(queue: Queue) -> Iterator[Finding]:
-    if served := _types_with_live_workers(queue):
-        unserved = ", ".join(sorted(queue.stats().unfinished.keys() - served))
+def _check_types_without_worker(queue: Queue, stats: GetStats) -> Iterator[Finding]:
+    if live_workers(queue):
+        unserved = ", ".join(map(describe_type, stats().unserved))
         fault = f"No running worker handles {unserved}. Start one that does."
         fine = "Every waiting task has a handler."
         yield ok_or_problem("handlers", fault if unserved else "", fine)
 
 
-def _check_overdue_tasks(queue: Queue) -> Iterator[Finding]:
+def _check_threads(queue: Queue, stats: GetStats) -> Iterator[Finding]:
+    yield from check_threads(live_workers(queue), stats(), queue.now())
+
+
+def _check_outcomes(queue: Queue) -> Iterator[Finding]:
+    yield from check_outcomes(queue.workers(), queue.now())
+
+
+def _check_overdue_tasks(queue: Queue, stats: GetStats) -> Iterator[Finding]:
     now = queue.now()
-    found = queue.inspector.stats(queue.workers())
+    found = stats()
+    alive = live_workers(queue)
     # A kind is the type, and for a Django task its function too.
-    held_back = {kind.split(" ")[-1] for each in live_workers(queue) for kind in each.held_back}
+    held_back = {kind.split(" ")[-1] for each in alive for kind in each.held_back}
     overdue = []
     for counts in found.by_name:
         if found.is_paused(counts) or ALL_TASK_TYPES in found.paused:
@@ -143,8 +161,13 @@ def _check_overdue_tasks(queue: Queue) -> Iterator[Finding]:
     fault = ""
     if overdue:
         is_limited, oldest, task_type = min(overdue)
-        if is_limited:
-            advice = "It waits for its limit. If that takes too long, raise the limit."
+        if any(task_type in worker.task_types for worker in stalled_workers(alive, found)):
+            advice = "It waits for a thread: see the warning about threads."
+        elif is_limited:
+            advice = (
+                "It waits for its limit. If that takes too long, and no running task hangs, raise "
+                "the limit."
+            )
         elif found.workers:  # only they know the limits
             advice = "Start more workers that handle it."
         else:

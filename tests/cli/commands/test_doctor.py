@@ -11,7 +11,7 @@ from botocore.exceptions import ConnectionClosedError, ReadTimeoutError
 from rich.cells import cell_len
 from rich.filesize import decimal
 
-from buquet import Queue, connect
+from buquet import Queue, Registry, connect
 from buquet.cli.commands.doctor import examine_queue
 from buquet.cli.commands.store_checks import (
     Level,
@@ -19,10 +19,11 @@ from buquet.cli.commands.store_checks import (
     _check_conditional_deletes,
     examine_store,
 )
+from buquet.core.attempts import RecentAttempts, as_milliseconds
 from buquet.store import walk
 from buquet.testing import FakeClock
 from buquet.version import VERSION
-from tests.cli.commands.test_workers import record
+from tests.cli.commands.test_workers import TASK, record
 from tests.cli.terminal import on_terminal, without_colours
 from tests.client.test_prune import CarelessStore
 from tests.store.test_check import RevivesWhatWasDeleted, WritesAfterItsTest
@@ -359,3 +360,84 @@ def test_the_size_of_a_file_includes_its_write_ahead_log(queue):
     size = path.stat().st_size + Path(f"{path}-wal").stat().st_size
 
     assert f"is {decimal(size)}, including" in str(next(iter(examine_store(queue.store))))
+
+
+def test_a_chosen_queue_without_a_worker_is_warned_of_as_by_stats(cli, queue):
+    tasks = Registry()
+    notify = tasks.task("email", other_queues=["bulk"])(lambda: None)
+    tasks.bind(queue)
+    notify.submit()
+    record(queue)
+    assert levels(cli("doctor"))["handlers"] == "ok"
+
+    notify.using(queue_name="bulk").submit()
+
+    assert "No running worker handles email in queue bulk." in cli("doctor").stdout
+
+
+def stall(queue, seconds, **changes):
+    running = [f"{TASK[:-1]}{number}" for number in range(8)]
+    names = dict.fromkeys(running, "email") | {running[0]: "export"}
+    since = queue.now() - timedelta(seconds=seconds)
+    record(queue, running=running, names=names, stalled_since=since, version=VERSION, **changes)
+
+
+def test_hung_threads_are_named_and_more_workers_are_not_advised(cli, queue, url):
+    with connect(url, clock=FakeClock(queue.now() - timedelta(hours=1))) as earlier:
+        earlier.submit("email")
+    stall(queue, 3600)
+
+    result = cli("doctor")
+
+    assert (result.exit_code, levels(result)["threads"]) == (0, "warn")
+    assert "7 by email, 1 by export" in result.stdout
+    assert "more workers" not in result.stdout
+
+
+@pytest.mark.parametrize("excuse", ["brief", "paused", "all paused", "not due", "other type"])
+def test_taken_threads_are_no_warning_unless_a_task_could_use_one(cli, queue, excuse):
+    queue.submit("fax" if excuse == "other type" else "email", delay=99 * (excuse == "not due"))
+    if excuse.endswith("paused"):
+        queue.pause("email" if excuse == "paused" else None)
+    stall(queue, 50 if excuse == "brief" else 3600)
+
+    assert levels(cli("doctor"))["threads"] == "ok"
+
+
+@pytest.mark.parametrize(
+    ("workers", "minutes_ago", "told"),
+    [
+        (["." * 40 + "xxxxx"], 0, "5 of the last 10"),
+        (["." * 40 + "xxx", "xx"], 0, "5 of the last 10"),
+        (["x.." * 16], 0, "16 of the last 48"),
+        (["xxxxx"], 14, "5 of the last 5"),
+        (["xxxxx"], 16, None),
+        (["xxxx"], 0, None),
+        (["x...." * 10], 0, None),
+        (["x" * 14 + "." * 36], 0, None),
+    ],
+)
+def test_a_type_is_named_if_many_of_its_last_attempts_have_failed(
+    cli, queue, workers, minutes_ago, told
+):
+    end = as_milliseconds(queue.now() - timedelta(minutes=minutes_ago))
+    for number, outcomes in enumerate(workers):
+        times = {
+            mark: tuple(end - age for age, each in enumerate(reversed(outcomes)) if each == mark)
+            for mark in "x."
+        }
+        attempts = (RecentAttempts("email", failed=times["x"], completed=times["."]),)
+        record(queue, id=f"worker-{number}", attempts=attempts)
+
+    result = cli("doctor")
+
+    assert (result.exit_code, levels(result)["outcomes"]) == (0, "warn" if told else "ok")
+    if told:
+        assert f"{told} attempts of email have failed" in result.stdout
+        assert cli(*re.search(r"run buquet (.*?)\. If", result.stdout)[1].split()).exit_code == 0
+
+
+def test_without_a_worker_nothing_is_said_about_outcomes_or_threads(cli, queue):
+    queue.submit("email")
+
+    assert not levels(cli("doctor")).keys() & {"outcomes", "threads"}
