@@ -182,7 +182,7 @@ class HookRunner(Forkable, AbstractContextManager[object]):
 
     def run_pending(self) -> None:
         """Run the pending hook calls. They may block, so the caller must hold no lock."""
-        if self.has_pending():
+        if self._pending or self._pending_by_loop:  # each submit comes here, so it saves a call
             for call in self.take_each_pending():
                 call()
 

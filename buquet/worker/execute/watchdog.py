@@ -14,13 +14,11 @@ import math
 import sys
 import threading
 from collections.abc import Callable
-from typing import Any
 
 from attrs import define, field
 
 from buquet.clock import Clock
 from buquet.concurrency.fork import renew_lock_after_fork
-from buquet.concurrency.hosts import current_greenlet
 from buquet.concurrency.shield import Shield, shielded
 from buquet.errors import TaskTimeout
 from buquet.events.hooks import HUNG_HOOK_SECONDS, HookCall
@@ -47,15 +45,15 @@ class TimedCall:
     is_abandoned: bool = False
     is_over: bool = False
     """Whether the call has returned."""
-    _thread_id: int = field(factory=threading.get_ident, init=False)
-    _greenlet: Any = field(factory=current_greenlet, init=False)
 
     def stuck_error(self) -> TimeoutError:
         """Return an error whose traceback shows where the thread is now."""
-        if self._greenlet is None:
-            frame = sys._current_frames().get(self._thread_id)  # noqa: SLF001 -- it is documented
+        # The shield knows its thread already, so an attempt that ends in time pays nothing.
+        greenlet = self.shield._greenlet  # noqa: SLF001
+        if greenlet is None:
+            frame = sys._current_frames().get(self.shield._thread)  # noqa: SLF001
         else:
-            frame = self._greenlet.gr_frame
+            frame = greenlet.gr_frame
         return TimeoutError("the thread is stuck here").with_traceback(traceback_to(frame))
 
 
