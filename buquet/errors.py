@@ -489,18 +489,18 @@ def is_worker_stopping(error: BaseException | None) -> bool:
 
 @define(slots=False, repr=False)
 class TooManyLostThreads(BuquetError):
-    """Raised by `Worker.run` when too many handlers do not react to their timeouts.
+    """Raised by `Worker.run` when too many threads are stuck in handlers or hooks.
 
     Restart the process: nothing else gets rid of the threads.
     """
 
     lost: int
-    """How many threads the worker gave up on, because their handlers ran on after a timeout."""
+    """How many threads the worker has given up on, and are still running."""
 
     def __str__(self) -> str:
         return (
-            f"{self.lost} threads are stuck in handlers that ignore their timeouts. "
-            "Restart the worker, and set a timeout on whatever the handlers wait for."
+            f"{self.lost} threads are stuck in handlers that ignore their timeouts, or in hooks. "
+            "Restart the worker, and set a timeout on whatever they wait for."
         )
 
 

@@ -21,6 +21,7 @@ import os
 import sys
 import threading
 from functools import cache
+from types import FrameType
 
 from buquet.concurrency import hosts
 
@@ -54,6 +55,13 @@ class Shield:
                 self._deferred = None
         if waiting is not None:
             raise waiting
+
+    def current_frame(self) -> FrameType | None:
+        """Return the frame in which this shield's thread is now. Call this in another thread."""
+        if self._greenlet is None:
+            return sys._current_frames().get(self._thread)  # noqa: SLF001 -- it is documented
+        frame: FrameType | None = self._greenlet.gr_frame
+        return frame
 
     def interrupt(self, error: type[BaseException]) -> None:
         """Raise an exception in this shield's thread: now, or when it leaves its `with` block."""

@@ -123,11 +123,14 @@ def test_a_stop_gives_its_grace_period_to_a_hook_whose_thread_is_replaced(fleet)
     assert returned == [task, "shutdown"]
 
 
-def test_a_burst_ends_in_spite_of_a_stuck_hook(fleet):
-    fleet.submit(0)
+def test_a_burst_waits_for_a_hook_whose_thread_is_replaced(fleet):
+    task = fleet.submit(0)
     fleet.start(threads=2, burst=True, grace=30)
-    fleet.workers[0].on_success(hook_that_takes(fleet, 86400)[0])
+    send_mail, returned = hook_that_takes(fleet, 2 * STUCK)
+    fleet.workers[0].on_success(send_mail)
 
-    fleet.run(STUCK + 30)
+    fleet.run(2 * STUCK - 1)
+    assert is_running(fleet)
 
-    assert not is_running(fleet)
+    fleet.run(3)
+    assert (returned, is_running(fleet)) == ([task], False)

@@ -113,7 +113,7 @@ def _show_details(record: WorkerRecord, width: int) -> None:
         show.say(Text(f"  queues: {texts.clean(texts.some(served))}", "dim"), wrap=True)
     if lost := record.counters.get("lost_threads", 0):
         threads = texts.count(lost, "thread")
-        show.say(Text(f"  stuck in handlers past their timeouts: {threads}", "yellow"))
+        show.say(Text(f"  stuck in handlers or hooks: {threads}", "yellow"))
     for task_id in record.running[:_MAX_TASKS_SHOWN]:
         show.say(Text(truncate(f"  {running_task_line(record, task_id, width - 2)}", width), "dim"))
     if len(record.running) > _MAX_TASKS_SHOWN:

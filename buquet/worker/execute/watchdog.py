@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import logging
 import math
-import sys
 import threading
 from collections.abc import Callable
 
@@ -48,12 +47,7 @@ class TimedCall:
 
     def stuck_error(self) -> TimeoutError:
         """Return an error whose traceback shows where the thread is now."""
-        # The shield knows its thread already, so an attempt that ends in time pays nothing.
-        greenlet = self.shield._greenlet  # noqa: SLF001
-        if greenlet is None:
-            frame = sys._current_frames().get(self.shield._thread)  # noqa: SLF001
-        else:
-            frame = greenlet.gr_frame
+        frame = self.shield.current_frame()
         return TimeoutError("the thread is stuck here").with_traceback(traceback_to(frame))
 
 

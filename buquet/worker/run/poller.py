@@ -48,6 +48,8 @@ class Poller:
     """The error of each kind of scan whose last try has failed."""
     is_pruning: bool = field(default=False, init=False)
     """Whether a burst must go on, since another of its threads prunes."""
+    has_stuck_hooks: Callable[[], bool] = field(default=lambda: False, init=False)
+    """Tells whether a burst must go on, since its end would cut off a slow hook."""
     _should_stop: Callable[[], bool] = field(default=lambda: False, init=False)
     _doorbell_reading: DoorbellReading | None = field(default=None, init=False)
     _read_doorbell_at: float = field(default=0.0, init=False)
@@ -174,6 +176,8 @@ class Poller:
 
     def _has_nothing_to_do(self) -> bool:
         if not self._dispatcher.is_idle() or self._claims.count_batches_with_unwritten_results():
+            return False
+        if self.has_stuck_hooks():
             return False
         with self._dispatcher.scheduling() as scheduler:
             return self._dispatcher.is_idle() and not scheduler.burst_status().must_go_on

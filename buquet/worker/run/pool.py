@@ -60,6 +60,7 @@ class Pool:
         self._task_numbers = count(1)
         self.is_at_max_tasks = False
         self._handlers_give_up_at = math.inf
+        self._stuck_hooks: list[TimedCall] = []
         self.watchdog = Watchdog(context.ledger.store.clock, self._abandon)
         self._runner = Runner(
             queue=queue,
@@ -98,7 +99,12 @@ class Pool:
             self.watchdog.disarm(timed)
         if timed.is_abandoned:
             self._threads.note_abandoned_thread_ended()
+            self._dispatcher.timer.wake()  # a burst may be waiting for this hook
         return not timed.is_abandoned
+
+    def has_stuck_hooks(self) -> bool:
+        """Return whether a hook is still running in a thread that was replaced."""
+        return any(not hook.is_over for hook in self._stuck_hooks)
 
     def call_pending_hooks(self) -> None:
         """Call the queued hooks. If one of them forks, the copy of this process exits."""
@@ -226,6 +232,7 @@ class Pool:
             STUCK_HOOK_SECONDS,
             exc_info=exc_info(hook.stuck_error()),
         )
+        self._stuck_hooks = [each for each in (*self._stuck_hooks, hook) if not each.is_over]
 
         def serve() -> None:
             self._heartbeat.counters["lost_threads"] += 1

@@ -154,6 +154,7 @@ class Run:
             hooks=hooks,
             children=self._children,
         )
+        self.poller.has_stuck_hooks = self.pool.has_stuck_hooks
         self._hook_threads = HookThreads(clock)
         self._stop_sweeps = clock.event()
         self._expiry = Expiry(

@@ -119,7 +119,7 @@ def test_threads_that_were_lost_are_shown(
 
     shown = without_colours(on_terminal(environment, "workers", folder=tmp_path))
 
-    assert "stuck in handlers past their timeouts: 3 threads" in shown
+    assert "stuck in handlers or hooks: 3 threads" in shown
     assert max(map(len, shown.splitlines())) <= 80
 
 
