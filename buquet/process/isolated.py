@@ -150,8 +150,8 @@ class _AttemptServer:
     def _run_next(self) -> bool:
         if (claim := self._claims.get()) is None:
             return False
-        control = self._parts.queue.ledger.control
-        pause_changes = control.own_pause_changes
+        inspector = self._parts.queue.inspector
+        pause_changes = inspector.count_own_pause_changes()
         os.setpgid(0, 0)
         finished = own_context().run(self._run_attempt, claim)
         os.setpgid(0, self._idle_group)
@@ -163,7 +163,7 @@ class _AttemptServer:
         finished = evolve(
             finished,
             has_leftover_processes=_group_has_processes(self._pid),
-            has_changed_pauses=control.own_pause_changes != pause_changes,
+            has_changed_pauses=inspector.count_own_pause_changes() != pause_changes,
         )
         self._channel.send(finished)
         return True

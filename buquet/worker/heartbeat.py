@@ -153,7 +153,7 @@ class Heartbeat:
             recent=self._recent_end_time_by_batch(),
             attempts=self.vital_signs.recent_attempts(now),
             stalled_since=self.vital_signs.check_for_stall(
-                now, has_free_thread=status.has_free_thread
+                now, completed=self.counters["completed"], has_free_thread=status.has_free_thread
             ),
         )
         self._etag = self._ledger.workers.write(self._record, self._etag)

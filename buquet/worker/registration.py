@@ -89,7 +89,7 @@ class Registration(Forkable):
             self._call_hooks(queue.hooks.call_and_log_errors, self._hooks.shutdown)
             raise
         logger.info("Worker %s has started.", worker_id)
-        self._observers = [observer, self._count, self._note_attempts]
+        self._observers = [observer, self._count]
         queue.ledger.observers.extend(self._observers)
         queue.reporter.running[worker_id] = self._hooks
         watch_forks(self)
@@ -137,30 +137,24 @@ class Registration(Forkable):
         self._heartbeat.counters.update(
             [each.event for _, each in commit.revisions if each.by == self._id]
         )
+        signs = self._heartbeat.vital_signs
+        if commit.errors or signs.has_seen_failures:  # spares a healthy worker the time
+            signs.note_attempts(commit, self._id)
         for task, revision in commit.revisions:
-            if revision.status.is_final and self._counts_writes_of(revision.by):
+            is_own = revision.by == self._id
+            if revision.status.is_final and (is_own or self._counts_for(revision.by)):
                 self._heartbeat.count_end(task, revision)
             is_postponed = task.available_at > commit.at and revision.event != "unblocked"
             if task.status is not TaskStatus.PENDING:
                 self.postponed.pop(task.id, None)
-            elif self._keeps_postponed and is_postponed and revision.by == self._id:
+            elif self._keeps_postponed and is_postponed and is_own:
                 self.postponed[task.id] = task.available_at
 
-    def _note_attempts(self, commit: Commit) -> None:
-        """Tell the heartbeat of the attempts of this worker that a commit completes or fails."""
-        signs = self._heartbeat.vital_signs
-        for task, revision in commit.revisions:
-            if revision.event == "completed" and revision.by == self._id:
-                signs.note_attempt(task.name, revision.at, has_failed=False)
-        for error in commit.errors.values():
-            if error.is_failure and error.task.worker_id == self._id:
-                signs.note_attempt(error.task.name, commit.at, has_failed=True)
-
-    def _counts_writes_of(self, author: str) -> bool:
-        """Return whether this worker counts the tasks that `author` has ended.
+    def _counts_for(self, author: str) -> bool:
+        """Return whether this worker counts the tasks that another author has ended.
 
         Each worker counts its own. Only the first running worker of this process counts those of
         a sweeper or an operator, so that none is counted twice.
         """
         running = list(self._queue.reporter.running)
-        return author == self._id or (author not in running and running[:1] == [self._id])
+        return author not in running and running[:1] == [self._id]

@@ -8,25 +8,31 @@ from datetime import datetime
 from attrs import define, field
 
 from buquet.core.attempts import ATTEMPT_MEMORY, KEPT_ATTEMPTS, RecentAttempts, as_milliseconds
+from buquet.core.commit import Commit
 
 
 @define(eq=False)
 class VitalSigns:
     """Remembers how the last attempts of each type ended, and since when no thread was free."""
 
+    has_seen_failures: bool = False
     _attempts: dict[str, deque[tuple[datetime, bool]]] = field(factory=dict)
-    """By `Task.name`: when each attempt ended, and whether it failed."""
-    _has_completed: bool = False
-    """Whether a task has completed since the last heartbeat."""
+    """When each attempt ended, and whether it failed; by `Task.name`, from its first failure on."""
+    _completed: int = 0
+    """How many tasks had completed at the last heartbeat."""
     _stalled_since: datetime | None = None
 
-    def note_attempt(self, name: str, at: datetime, *, has_failed: bool) -> None:
-        """Take note of an attempt that has failed or completed. Any thread may call this."""
-        if name not in self._attempts:
-            self._attempts.setdefault(name, deque(maxlen=KEPT_ATTEMPTS))
-        self._attempts[name].append((at, has_failed))
-        if not has_failed:
-            self._has_completed = True
+    def note_attempts(self, commit: Commit, worker_id: str) -> None:
+        """Take note of a worker's attempts that a commit ends. Any thread may call this."""
+        for error in commit.errors.values():
+            if error.is_failure and error.task.worker_id == worker_id:
+                self.has_seen_failures = True
+                attempts = self._attempts.setdefault(error.task.name, deque(maxlen=KEPT_ATTEMPTS))
+                attempts.append((commit.at, True))
+        for task, revision in commit.revisions:
+            is_own_success = revision.event == "completed" and revision.by == worker_id
+            if is_own_success and task.name in self._attempts:
+                self._attempts[task.name].append((commit.at, False))
 
     def recent_attempts(self, now: datetime) -> tuple[RecentAttempts, ...]:
         """Return the last attempts of the types that have failed lately.
@@ -42,11 +48,13 @@ class VitalSigns:
                 found.append(RecentAttempts(name, failed, completed))
         return tuple(found)
 
-    def check_for_stall(self, now: datetime, *, has_free_thread: bool) -> datetime | None:
-        """Return since when each check has found all threads taken, and no task has completed."""
+    def check_for_stall(
+        self, now: datetime, *, completed: int, has_free_thread: bool
+    ) -> datetime | None:
+        """Return since when each check has found all threads taken, and no more tasks completed."""
         if has_free_thread:
             self._stalled_since = None
-        elif self._has_completed or self._stalled_since is None:
+        elif completed != self._completed or self._stalled_since is None:
             self._stalled_since = now
-        self._has_completed = False
+        self._completed = completed
         return self._stalled_since

@@ -80,6 +80,8 @@ def values_made_by_hand():
         id="w", host="host", pid=1, threads=2, task_types=("mail",), ended=(ended,), **times
     )
     yield from (progress, ended, buquet.RetryPolicy(initial_seconds=11))
+    if hasattr(buquet, "RecentAttempts"):
+        yield buquet.RecentAttempts("mail", failed=(1000,), completed=(2000,))
     yield from (next(iter(buquet.CatchUp)), buquet.OnConflict("return"))
     yield buquet.Periodic("daily", "fax", {"to": "ann"}, {"cron": "@daily"})
     yield from (store.Change("key", b"body", "etag", begun=0.0), store.Conflict())

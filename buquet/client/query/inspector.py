@@ -301,6 +301,10 @@ class Inspector:
             only.require_known()
         return found
 
+    def count_own_pause_changes(self) -> int:
+        """Return how often this `Queue` has paused or resumed something."""
+        return self._ledger.control.own_pause_changes
+
     def start_counting_events(self) -> Counter[str]:
         """Return a live counter of the history events that this `Queue` writes from now on."""
         events: Counter[str] = Counter()
