@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from datetime import datetime
 
-from buquet.core.schedule import Schedule
+from buquet.core.model import Task
 from buquet.core.timing import last_activity_at
 from buquet.dashboard.markup import Markup
 from buquet.dashboard.page import Page, Parameters, Redirect, first_value
@@ -15,24 +15,25 @@ from buquet.errors import InvalidOptions
 def schedules(view: View) -> Page:
     """Return the list of schedules."""
     now = view.queue.now()
+    found = list(view.queue.schedules)
+    last_runs = view.queue.inspector.last_runs(found, now)
     rows = [
         (
             with_wrap_points(schedule.name),
             schedule.zoned_rhythm,
             ago(schedule.next_run(now), now) or ("over" if schedule.is_enabled else "disabled"),
-            _last_run_link(view, schedule, now),
+            _last_run_link(view, last_runs[schedule.name], now),
             view.link_to_list(with_wrap_points(schedule.task_name), type=schedule.task_name),
             _schedule_form(view, schedule.name, is_enabled=schedule.is_enabled),
         )
-        for schedule in view.queue.schedules
+        for schedule in found
     ]
     header = ("Name", "Runs", "Next", "Last run", "Type", "")
     body = table("Schedules", header, rows, empty="There are no schedules.")
     return Page(title="Schedules", body=body)
 
 
-def _last_run_link(view: View, schedule: Schedule, now: datetime) -> Markup | None:
-    run = view.queue.inspector.last_run(schedule, now)
+def _last_run_link(view: View, run: Task | None, now: datetime) -> Markup | None:
     if run is None:
         return None
     return view.link_to_task(run.id, badge(run.status), " ", ago(last_activity_at(run), now))
