@@ -7,7 +7,7 @@ tasks = Registry()
 
 
 @tasks.periodic("0 3 * * *", timezone="Europe/Berlin", ttl="next", arguments={"region": "eu"})
-@tasks.task("report", max_retries=5)
+@tasks.task("report", max_retries=15)
 def report(region: str, context: TaskContext) -> None:
     print(f"report for {region}, due at {context.task.available_at:%d %B, %H:%M} UTC")
 

@@ -22,7 +22,7 @@ from flask_sqlalchemy import SQLAlchemy
 from buquet import CannotCancel, Limit, TaskNotFound
 from buquet.contrib.flask import Buquet
 
-buquet = Buquet()
+buquet = Buquet(max_retries=15)  # for hours, to outlast an outage
 db = SQLAlchemy()
 site = Blueprint("site", __name__)
 
@@ -36,7 +36,7 @@ class Member(db.Model):
 # --- what the site leaves to its workers
 
 
-@buquet.task("welcome", max_retries=5, limit=MAIL_SERVER)
+@buquet.task("welcome", limit=MAIL_SERVER)
 def welcome(email):
     send_mail(email, "Welcome to the club", "Good to have you.")
 

@@ -34,6 +34,13 @@ def blocks_in(text: str, language: str) -> list[str]:
     return [body for kind, body in _FENCED.findall(text) if kind == language]
 
 
+def python_under(path: Path, title: str) -> list[str]:
+    """The Python blocks between a heading and the next, of any level."""
+    parts = re.split(r"\n##+ ", path.read_text("utf-8"))
+    [section] = [text for text in parts if text.startswith(f"{title}\n")]
+    return blocks_in(section, "python")
+
+
 def languages(path: Path) -> set[str]:
     """The languages of the fenced blocks in a document; "" for those that name none."""
     return {kind for kind, _ in _FENCED.findall(path.read_text("utf-8"))}

@@ -158,7 +158,7 @@ def unknown(words: list[str]) -> str | None:
     if command is None:
         return words[0]
     known = {name for each in command.params for name in (*each.opts, *each.secondary_opts)}
-    asked = [word for word in words[1:] if word.startswith("-")]
+    asked = [word.partition("=")[0] for word in words[1:] if word.startswith("-")]
     return next((word for word in asked if word not in known), None)
 
 

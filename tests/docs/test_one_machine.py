@@ -77,6 +77,14 @@ class Machine:
                 process.wait(60)
 
 
+def add_the_code_of_the_page(folder, files):
+    """Append the page's code to each of the files, and then the given text."""
+    for name, own in files.items():
+        parts = [block for block in blocks(PAGE, "python") if block.startswith(f"# {name}")]
+        with (folder / name).open("a") as file:
+            file.write("\n".join([*parts, own]))
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("place", ["beside", "inside"])
 def test_the_site_runs_tasks_mails_failures_and_is_restored(place, tmp_path):
@@ -89,13 +97,10 @@ def test_the_site_runs_tasks_mails_failures_and_is_restored(place, tmp_path):
 
     with closing(Machine(tmp_path, services)) as machine:
         machine.run(create)
-        for name, own in files.items():
-            parts = [block for block in blocks(PAGE, "python") if block.startswith(f"# {name}")]
-            with (tmp_path / name).open("a") as file:
-                file.write("\n".join([*parts, own]))
+        add_the_code_of_the_page(tmp_path, files)
         machine.run(start + fail)
         with connect(path=tmp_path / "data/queue.db") as queue:
-            await_true(lambda: all(task.status.is_final for task in queue.list()), 60)
+            await_true(lambda: sum(task.status.is_final for task in queue.list()) == 3, 60)
             assert len(queue.workers()) == 1
             machine.run(back_up + stop)
             assert not queue.workers()
@@ -107,5 +112,9 @@ def test_the_site_runs_tasks_mails_failures_and_is_restored(place, tmp_path):
     assert "ZeroDivisionError" in mail.read_text()
     with connect(path=tmp_path / "data/queue.db") as restored:
         assert restored.paused()
-        ends = {task.status: task.output for task in restored.list()}
-    assert ends == {"completed": "Hello Ann", "failed": None}
+        ends = {task.name: (task.status, task.output) for task in restored.list()}
+    assert ends == {
+        "shop.tasks.greet": ("completed", "Hello Ann"),
+        "shop.tasks.broken": ("failed", None),
+        "tell_admins": ("completed", None),
+    }

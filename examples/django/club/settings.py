@@ -16,7 +16,12 @@ INSTALLED_APPS = [
     "django.contrib.sessions",
     "django.contrib.staticfiles",
 ]
-TASKS = {"default": {"BACKEND": "buquet.contrib.django.backend.BuquetBackend"}}  # for buquet
+TASKS = {  # for buquet
+    "default": {
+        "BACKEND": "buquet.contrib.django.backend.BuquetBackend",
+        "OPTIONS": {"max_retries": 15},  # for hours, to outlast an outage
+    }
+}
 MIDDLEWARE = [
     "django.contrib.sessions.middleware.SessionMiddleware",
     "django.middleware.csrf.CsrfViewMiddleware",

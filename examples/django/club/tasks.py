@@ -19,7 +19,7 @@ except ImportError:  # Django 5.2
 MAIL_SERVER = Limit("mail server", concurrency=2)  # across all workers
 
 
-@tasks.task("welcome", max_retries=5, limit=MAIL_SERVER)
+@tasks.task("welcome", limit=MAIL_SERVER)
 def welcome(member_id):
     member = Member.objects.get(pk=member_id)
     send_mail("Welcome to the club", "Good to have you.", None, [member.email])

@@ -1,0 +1,165 @@
+"""The site of "One machine" gets through outages of a real mail server, and the commands work."""
+
+import socket
+import threading
+from collections import Counter
+from contextlib import closing, suppress
+from socketserver import StreamRequestHandler, ThreadingTCPServer
+
+import pytest
+import yaml
+
+from buquet import PermanentError, Worker, connect
+from tests.docs.reading import ROOT, blocks, python_under
+from tests.docs.test_one_machine import PAGE as ONE_MACHINE
+from tests.docs.test_one_machine import Machine, add_the_code_of_the_page
+from tests.docs.test_shell_examples import run_block
+from tests.integration.processes import await_true
+
+PAGE = ROOT / "docs/outages.md"
+PATIENCE = 90
+
+
+class Session(StreamRequestHandler):
+    """Speaks as much SMTP as one mail needs, or says nothing if the server hangs."""
+
+    def handle(self):
+        if self.server.hangs:
+            with suppress(OSError):
+                self.rfile.read()
+            return
+        self.reply("220 ready")
+        for line in self.rfile:
+            command = line[:4].upper()
+            if command == b"RCPT" and b"gone@" in line:
+                self.reply("550 no such mailbox")
+            elif command == b"DATA":
+                self.reply("354 go on")
+                self.server.mails.append(b"".join(iter(self.rfile.readline, b".\r\n")).decode())
+                self.reply("250 accepted")
+            else:
+                self.reply("221 bye" if command == b"QUIT" else "250 ok")
+
+    def reply(self, text):
+        self.wfile.write(f"{text}\r\n".encode())
+
+
+class MailServer(ThreadingTCPServer):
+    """Refuses connections until `listen` is called."""
+
+    daemon_threads = True
+    request_queue_size = socket.SOMAXCONN
+
+    def __init__(self):
+        super().__init__(("127.0.0.1", 0), Session, bind_and_activate=False)
+        self.server_bind()
+        self.hangs = False
+        self.mails = []
+        self._thread = threading.Thread(target=self.serve_forever)
+
+    def listen(self):
+        self.server_activate()
+        self._thread.start()
+
+    def close(self):
+        if self._thread.is_alive():
+            self.shutdown()
+        self.server_close()
+
+
+def site_files(port):
+    """Return the recipe for Django, and its settings. Only the length of the pause differs."""
+    _, send_mail = python_under(PAGE, "A service that refuses or hangs")
+    [deliver] = python_under(PAGE, "In Django")
+    assert "duration=60" in send_mail
+    send_mail = send_mail.replace("duration=60", "duration=5")
+    settings = f"globals().pop('MAILERS', None)\nEMAIL_HOST, EMAIL_PORT = '127.0.0.1', {port}\n"
+    return {
+        "shop/tasks.py": "\n".join(["from buquet import PermanentError", deliver, send_mail]),
+        "mysite/settings.py": settings,
+    }
+
+
+@pytest.mark.long
+@pytest.mark.timeout(300)
+def test_the_site_gets_through_a_refusal_and_a_hang_of_its_mail_server(tmp_path):
+    create, start, *_ = blocks(ONE_MACHINE, "sh")
+    services = yaml.safe_load(*blocks(ONE_MACHINE, "yaml"))["services"]
+
+    with closing(MailServer()) as server, closing(Machine(tmp_path, services)) as machine:
+        machine.run(create)
+        add_the_code_of_the_page(tmp_path, site_files(server.server_address[1]))
+        machine.run(start)
+        with connect(path=tmp_path / "data/queue.db") as queue:
+
+            def await_error(text):
+                await_true(lambda: any(queue.list(task_type="send_mail", error=text)), PATIENCE)
+
+            def see_that_codes_start():
+                code = queue.submit("shop.tasks.greet", {"name": "Ann"}, ttl=60)
+                assert queue.wait(code.id, timeout=PATIENCE).status == "completed"
+
+            def submit_mails(count):
+                return [
+                    queue.submit(
+                        "send_mail", {"to": "ann@example.org", "text": "Hi"}, max_retries=15
+                    )
+                    for _ in range(count)
+                ]
+
+            def statuses():
+                return Counter((task.name, str(task.status)) for task in queue.list())
+
+            [worker] = queue.workers()
+            mails = submit_mails(20)
+            queue.submit_many([("shop.tasks.broken", {})] * 20, max_retries=0)
+            await_error("ConnectionRefusedError")
+            await_true(lambda: statuses()["shop.tasks.broken", "failed"] == 20, PATIENCE)
+            see_that_codes_start()
+
+            server.hangs = True
+            server.listen()
+            mails += submit_mails(20)
+            await_true(lambda: any(queue.list("running", "send_mail")), PATIENCE)
+            see_that_codes_start()
+            await_error("timed out")
+
+            server.hangs = False
+            await_true(lambda: len(server.mails) == len(mails) + 1, PATIENCE)
+            await_true(lambda: not queue.paused(), PATIENCE)
+            gone = queue.submit("send_mail", {"to": "gone@example.org", "text": "Hi"})
+            assert queue.wait(gone.id, timeout=PATIENCE).attempt == 1
+            assert not queue.paused()
+            assert statuses()["send_mail", "completed"] == len(mails)
+            assert [each.id for each in queue.workers()] == [worker.id]
+
+    assert sum("shop.tasks.broken has failed" in mail for mail in server.mails) == 1
+
+
+@pytest.mark.long
+def test_the_commands_for_an_outage_and_a_flood_do_what_the_page_says(tmp_path):
+    with connect(path=tmp_path / "queue.db") as queue:
+        worker = Worker(queue, check=False)
+
+        @worker.task("send_mail")
+        def fail(_input):
+            raise PermanentError("no route")
+
+        def fail_one():
+            task = queue.submit("send_mail")
+            worker.drain()
+            return task
+
+        replayed = fail_one()
+        assert "PermanentError" in run_block(PAGE, "buquet report", tmp_path)
+        assert list(queue.paused()) == ["send_mail"]
+        run_block(PAGE, "buquet replay", tmp_path)
+        assert (queue.get(replayed.id).status, queue.paused()) == ("pending", {})
+
+        fail_one()
+        run_block(PAGE, "buquet resubmit", tmp_path)
+        assert [task.priority for task in queue.list("pending")] == [-1, -1]
+
+        flood = queue.submit("sync")
+        run_block(PAGE, "buquet cancel", tmp_path)
+        assert (queue.get(flood.id).status, queue.paused()) == ("cancelled", {})

@@ -1,0 +1,342 @@
+"""The recipes of "When a service is down", word for word, through outages on simulated time."""
+
+import random
+from collections import Counter
+from contextlib import contextmanager
+from email.message import Message
+from functools import partial
+from io import BytesIO
+from smtplib import SMTPDataError, SMTPRecipientsRefused, SMTPServerDisconnected
+from types import SimpleNamespace
+from urllib.error import HTTPError, URLError
+
+import pytest
+from attrs import evolve
+
+import buquet
+from buquet import Queue, Registry, Worker, current_context
+from buquet.cli.commands.outage_checks import check_outcomes, check_threads
+from tests.docs.reading import ROOT, python_under
+from tests.fleet.fleet import Remote
+from tests.simulation.engine import Process
+
+MINUTE = 60
+PAGE = ROOT / "docs/outages.md"
+MAIL = "A service that refuses or hangs"
+SMS = "A service that answers 429"
+SHARED = "Several types that share a service"
+ALERT = "One mail for many failures"
+
+UNPREPARED = """
+@tasks.task("send_mail", max_retries=RETRIES)
+def send_mail(to, text):
+    with SMTP("mail.example.org") as server:
+        server.sendmail("shop@example.org", [to], text)
+"""
+
+on_fleets = pytest.mark.parametrize("workers", [1, 4])
+
+
+def recipe(*titles):
+    return "\n".join(code for title in titles for code in python_under(PAGE, title))
+
+
+class Provider:
+    """A mail server and an API. Its `state` is up, refuses, hangs or throttles."""
+
+    def __init__(self, fleet):
+        self.fleet = fleet
+        self.state = "up"
+        self.calls = Counter()
+        """By worker, while it is not up."""
+        self.delivered = []
+        """The time, recipient and text of each message."""
+
+    def _connect(self, timeout):
+        """Return whether the call has timed out."""
+        self.calls[current_context().task.worker_id] += self.state != "up"
+        self.fleet.bucket.clock.sleep((timeout or 86400) if self.state == "hangs" else 0.05)
+        return self.state == "hangs"
+
+    @contextmanager
+    def smtp(self, _host, timeout=None):
+        if self._connect(timeout):
+            raise SMTPServerDisconnected("Connection unexpectedly closed: timed out")
+        if self.state == "refuses":
+            raise ConnectionRefusedError(111, "Connection refused")
+        yield self
+
+    def sendmail(self, _sender, recipients, text):
+        [to] = recipients
+        if to.isdecimal():
+            raise SMTPRecipientsRefused({to: (int(to), b"No such mailbox")})
+        if text == "spam":
+            raise SMTPDataError(554, b"Rejected")
+        self.delivered.append((self.fleet.engine.time, to, text))
+
+    def urlopen(self, url, body, timeout):
+        if self._connect(timeout):
+            raise TimeoutError("timed out")
+        if self.state == "refuses":
+            raise URLError(ConnectionRefusedError(111, "Connection refused"))
+        if self.state == "throttles" or body.isdigit():
+            headers = Message()
+            headers["Retry-After"] = "60"
+            status = int(body) if body.isdigit() else 429
+            with HTTPError(url, status, "", headers, BytesIO()) as error:
+                raise error
+        self.delivered.append((self.fleet.engine.time, url, body))
+        return BytesIO()
+
+
+class Site:
+    """Workers with default settings, which run some code and also send login codes."""
+
+    def __init__(self, fleet, workers, code, **constants):
+        self.fleet = fleet
+        self.provider = Provider(fleet)
+        self.exits = []
+        self.queue = fleet.queue
+        self.module = self._import(code, constants, fleet.queue)
+        for number in range(workers):
+            process = Process(fleet.engine, f"worker-{number}")
+            queue = Queue(Remote(fleet, process, fleet.latency), chance=random.Random(number))
+            worker = self._import(code, constants, queue).worker
+            worker.settings = evolve(worker.settings, id=process.name)
+            fleet.engine.start(process, "main", partial(self._work, worker))
+        self.codes = []
+        fleet.run(5)
+
+    def _import(self, code, constants, queue):
+        tasks = Registry()
+        names = {name: getattr(buquet, name) for name in buquet.__all__}
+        names |= {"__name__": "site", "tasks": tasks, **constants}
+        exec(code, names)
+        tasks.task("code", ttl=60)(lambda: self.fleet.bucket.clock.sleep(0.1))
+        names |= {"SMTP": self.provider.smtp, "urlopen": self.provider.urlopen}
+        return SimpleNamespace(**names, worker=Worker(queue, tasks, check=False))
+
+    def _work(self, worker):
+        try:
+            worker.run()
+        finally:
+            self.exits.append(worker)
+
+    def traffic(self, seconds, rate, submit, code_rate=0):
+        """Submit at random moments, beside login codes. Rates are per second."""
+        fleet = self.fleet
+        end = fleet.engine.time + seconds
+        submitted = []
+        while fleet.engine.time + (gap := fleet.chance.expovariate(rate + code_rate)) < end:
+            fleet.run(gap)
+            if fleet.chance.random() < rate / (rate + code_rate):
+                submitted.append(submit())
+            else:
+                self.codes.append(self.queue.submit("code", {}))
+        fleet.run(end - fleet.engine.time)
+        return submitted
+
+    def mail(self, to="ann@example.org", text="Hello"):
+        return self.module.send_mail.submit(to, text)
+
+    def sms(self, text="Hello"):
+        return self.module.send_sms.submit(text)
+
+    def statuses(self, tasks):
+        return Counter(str(self.queue.get(task.id).status) for task in tasks)
+
+    def recover(self):
+        """Bring the provider back, and return the seconds until its first delivery."""
+        self.provider.state = "up"
+        self.provider.delivered.clear()
+        recovered_at = self.fleet.engine.time
+        self.await_deliveries(1)
+        first_at, *_ = self.provider.delivered[0]
+        return first_at - recovered_at
+
+    def await_deliveries(self, count):
+        end = self.fleet.engine.time + 30 * MINUTE
+        while len(self.provider.delivered) < count:
+            assert self.fleet.engine.time < end
+            self.fleet.run(1)
+        self.fleet.run(3)  # for their results
+
+    def warnings(self):
+        """Return the warnings of `doctor` about outages, by check."""
+        workers, now = self.queue.workers(), self.queue.now()
+        findings = [*check_threads(workers, self.queue.stats(), now), *check_outcomes(workers, now)]
+        return {finding.check: finding.text for finding in findings if finding.level != "ok"}
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+@on_fleets
+def test_no_mail_fails_in_half_an_hour_of_refusals(fleet, workers):
+    site = Site(fleet, workers, recipe(MAIL))
+    site.provider.state = "refuses"
+
+    mails = site.traffic(30 * MINUTE, 5, site.mail)
+
+    assert max(site.provider.calls.values()) <= 400
+    assert site.recover() <= 70
+    assert site.statuses(mails).keys() <= {"pending", "running", "completed"}
+
+
+@on_fleets
+@pytest.mark.parametrize("minutes", [1.1, 1.4, 1.7, 2])
+def test_mail_goes_out_soon_whenever_the_provider_recovers(fleet, workers, minutes):
+    site = Site(fleet, workers, recipe(MAIL))
+    site.provider.state = "refuses"
+    mails = site.traffic(minutes * MINUTE, 0.5, site.mail)
+
+    assert site.recover() <= 70
+    site.await_deliveries(len(mails))
+    assert site.statuses(mails) == {"completed": len(site.provider.delivered)}
+
+
+@pytest.mark.long
+@on_fleets
+@pytest.mark.parametrize(("kind", "minutes"), [("mail", 15), ("sms", 3)])
+def test_all_codes_start_while_the_provider_hangs(fleet, workers, kind, minutes):
+    site = Site(fleet, workers, recipe(MAIL, SMS))
+    site.provider.state = "hangs"
+
+    messages = site.traffic(minutes * MINUTE, 1, getattr(site, kind), code_rate=0.5)
+
+    assert site.recover() <= 80  # a call that began just before may still time out
+    site.await_deliveries(len(messages))
+    assert site.statuses(site.codes).keys() == site.statuses(messages).keys() == {"completed"}
+    assert not site.exits
+
+
+@pytest.mark.long
+@on_fleets
+def test_a_provider_that_answers_429_is_left_alone(fleet, workers):
+    site = Site(fleet, workers, recipe(SMS))
+    site.provider.state = "throttles"
+
+    messages = site.traffic(5 * MINUTE, 5, site.sms)
+
+    assert max(site.provider.calls.values()) <= 60
+    assert site.recover() <= 70
+    site.await_deliveries(len(messages))
+    assert {(task.status, task.attempt) for task in site.queue.list(task_type="send_sms")} == {
+        ("completed", 1)
+    }
+
+
+@on_fleets
+def test_a_message_that_the_provider_refuses_pauses_nothing(fleet, workers):
+    site = Site(fleet, workers, recipe(MAIL, SMS, SHARED))
+    for_good = [site.mail("550"), site.sms("400")]
+    retried = [site.mail("450"), site.mail(text="spam"), site.sms("500")]
+    retried.append(site.module.receipt.submit("550"))
+
+    mails = site.traffic(MINUTE, 1, site.mail)
+    fleet.run(5)
+
+    assert fleet.calls["control put"] == 0
+    assert site.statuses(mails).keys() == {"completed"}
+    assert {(task.status, task.attempt) for task in map(site.queue.get, ids(for_good))} == {
+        ("failed", 1)
+    }
+    assert min(task.retry_count for task in map(site.queue.get, ids(retried))) > 3
+
+
+def ids(tasks):
+    return [task.id for task in tasks]
+
+
+@pytest.mark.long
+@on_fleets
+@pytest.mark.parametrize("state", ["refuses", "hangs"])
+def test_types_that_share_a_service_wait_together(fleet, workers, state):
+    site = Site(fleet, workers, recipe(MAIL, SHARED))
+    site.provider.state = state
+    functions = [site.module.receipt, site.module.reminder]
+
+    mails = site.traffic(
+        3 * MINUTE, 1, lambda: fleet.chance.choice(functions).submit("ann"), code_rate=0.5
+    )
+
+    assert site.provider.calls.total() <= 36
+    assert site.recover() <= 80
+    site.await_deliveries(len(mails))
+    assert site.statuses(site.codes).keys() == site.statuses(mails).keys() == {"completed"}
+
+
+@on_fleets
+def test_many_failures_make_one_mail_which_outlasts_an_outage(fleet, workers):
+    broken = "\n@tasks.task('broken', max_retries=0)\ndef broken(): raise ValueError('größe')"
+    site = Site(fleet, workers, recipe(MAIL, ALERT) + broken)
+    site.provider.state = "hangs"
+    failures = site.traffic(MINUTE, 2, site.module.broken.submit, code_rate=0.5)
+
+    site.recover()
+    failures += site.traffic(20, 2, site.module.broken.submit)
+    fleet.run(5)
+
+    [(_, to, text)] = site.provider.delivered
+    assert site.statuses(failures).keys() == {"failed"}
+    assert site.statuses(site.codes).keys() == {"completed"}
+    assert (to, text.isascii()) == ("admin@example.org", True)  # or smtplib would refuse it
+    assert text.startswith("Subject: broken has failed\n\n'ValueError")
+
+
+@on_fleets
+@pytest.mark.parametrize(
+    ("code", "retries", "state", "warning"),
+    [
+        (UNPREPARED, 3, "hangs", "threads"),
+        (UNPREPARED, 3, "refuses", "outcomes"),
+        (UNPREPARED, 15, "refuses", "outcomes"),
+        (recipe(MAIL), None, "hangs", "outcomes"),
+        (recipe(MAIL), None, "refuses", "outcomes"),
+    ],
+    ids=["hangs", "fails", "retries", "prepared-hangs", "prepared-refuses"],
+)
+def test_doctor_names_the_type_within_two_minutes(fleet, workers, code, retries, state, warning):
+    site = Site(fleet, workers, code, RETRIES=retries)
+    site.traffic(fleet.vary(MINUTE), 1, site.mail)
+    assert site.warnings() == {}
+
+    site.provider.state = state
+    site.traffic(2 * MINUTE, 1, site.mail)
+
+    assert site.warnings().keys() == {warning}
+    assert " send_mail" in site.warnings()[warning]
+
+
+def test_the_warnings_end_with_the_outage(fleet):
+    site = Site(fleet, 1, recipe(MAIL))
+    site.provider.state = "refuses"
+    mails = site.traffic(3 * MINUTE, 1, site.mail)
+    assert site.warnings()
+
+    site.recover()
+    site.await_deliveries(len(mails))
+    fleet.run(20)  # for a heartbeat
+
+    assert site.warnings() == {}
+
+
+def test_doctor_tells_of_threads_that_hang_in_a_hook(fleet):
+    hook = "\n@tasks.on_failed\ndef tell(task): sleep(86400)"
+    site = Site(fleet, 1, UNPREPARED + hook, RETRIES=0, sleep=fleet.bucket.clock.sleep)
+    site.provider.state = "refuses"
+
+    site.traffic(2 * MINUTE, 1, site.mail)
+
+    assert "8 by hooks" in site.warnings()["threads"]
+
+
+@pytest.mark.parametrize(("takes", "count"), [(40, 100), (600, 8)], ids=["backlog", "nothing due"])
+def test_threads_that_are_merely_busy_are_no_warning(fleet, takes, count):
+    site = Site(fleet, 0, "")
+    fleet.start()
+    fleet.run(300)
+    fleet.submit_batch([takes] * count)
+
+    for _ in range(40):
+        fleet.run(7)
+        assert site.warnings() == {}
