@@ -31,6 +31,7 @@ from buquet import (
 )
 from buquet.client.submit import insert
 from buquet.core.index import INDEXED_STATUSES
+from buquet.core.records import ALL_TASK_TYPES
 from buquet.errors import HandlerOutdated, InvalidOptions, InvalidTransition, StoreError
 from buquet.store import Stored
 from buquet.testing import Crash
@@ -39,6 +40,7 @@ from tests.simulation.dependency_rules import DependencyRules
 from tests.simulation.engine import START, Process, sleep_until
 from tests.simulation.limit_rules import LimitRules
 from tests.simulation.network import SimStore
+from tests.simulation.pause_rules import PauseRules
 from tests.simulation.plan import A_DAY, Act, Actor
 from tests.simulation.progress_rules import ProgressRules
 from tests.simulation.stop_rules import StopRules
@@ -47,6 +49,9 @@ from tests.simulation.witness import Witness, report
 QUICK = RetryPolicy(initial_seconds=0.5, factor=2, max_seconds=5, jitter=0.5)
 ONCE = {"replay": "replayed", "mark_expired": "expired", "archive": "archived"}
 """The acts that are refused the second time, and what the history calls them."""
+
+HANDLERS_PAUSE_FOR = 6.0
+"""The duration of a pause by a handler, in seconds."""
 
 RINGS_WITHIN = 1.0
 """For how many seconds a ring may hold up its writer."""
@@ -63,6 +68,7 @@ class Part:
     limits: LimitRules
     dependencies: DependencyRules
     progress: ProgressRules
+    pauses: PauseRules
     queue: Queue = field(init=False)
     has_ended: bool = False
     is_at_work: bool = False
@@ -288,9 +294,19 @@ class Part:
                 getattr(schedules, act.what)(name)
 
     def _switch(self, act: Act) -> None:
+        task_type = act.task_type if act.which else None
+        if act.what == "pause":
+            self._pause(task_type, act.duration)
+            return
+        self.pauses.note_resume(self.plan.name)
         # While everything is paused, a single type can't be resumed.
         with suppress(StoreUnavailable, InvalidOptions):
-            getattr(self.queue, act.what)(act.task_type if act.which else None)
+            self.queue.resume(task_type)
+
+    def _pause(self, task_type: str | None, duration: float | None) -> None:
+        name = task_type or ALL_TASK_TYPES
+        with suppress(StoreUnavailable), self.pauses.pausing(self.store, name, duration):
+            self.queue.pause(task_type, duration=duration)
 
     def _prune(self) -> None:
         with suppress(StoreUnavailable):
@@ -377,7 +393,8 @@ class Part:
         now = self.server.now()
         if task.expires_at is not None and now >= task.expires_at:
             report(f"G5: {task.id} was started {now - task.expires_at} after its deadline")
-        self._check_pause(task)
+        if not self.store.has_had_trouble:
+            self.pauses.check_start(self.plan.name, task, self.progress.control_delay())
         if input != self.server.claimed_inputs[task.id, task.lease_id]:
             report(f"G8: the input of {task.id} came otherwise")
         script = input["script"]
@@ -392,14 +409,6 @@ class Part:
         self._check_cancel(context)
         self._end(ending, context)
         return {"attempt": task.attempt, "token": input["token"]}
-
-    def _check_pause(self, task: Task) -> None:
-        """See that a worker starts no task that has been paused for a moment."""
-        since = self.server.paused_since(task.task_type)
-        if since is None or self.store.has_had_trouble:
-            return
-        if (age := (self.server.now() - since).total_seconds()) > self.progress.control_delay():
-            report(f"pause: {task.id} was started {age:.1f} s after a pause")
 
     def _check_cancel(self, context: Any) -> None:
         """See that a handler soon hears of a cancel, or with a heartbeat if its note goes wrong."""
@@ -417,6 +426,9 @@ class Part:
             report(f"cancel: the handler of {task.id} has not heard of it after {age:.1f} s")
 
     def _end(self, ending: str, context: Any) -> None:
+        if ending.startswith("pause and "):  # as when its service is down
+            self._pause(context.task.task_type, HANDLERS_PAUSE_FOR)
+            ending = ending.removeprefix("pause and ")
         if ending == "die":
             self.process.die()
             raise Crash

@@ -101,6 +101,8 @@ class Act:
     """By how many seconds each task of a `submit` outlives the one before it."""
     forget: str | None = None
     """Their `forget_input`."""
+    duration: float | None = None
+    """Of a pause."""
 
 
 @frozen
@@ -270,7 +272,7 @@ def _scene(seed: int) -> Plan:
         9: _stops if seed % 64 == 9 else _slow_hooks,
         11: _keys,
         25: _schedules,
-        21: _pauses,
+        21: _pauses if seed % 64 == 21 else _outages,
         27: _prunes,
         31: _prunes,
     }
@@ -470,6 +472,43 @@ def _pauses(seed: int, chance: random.Random) -> Plan:
         if fate.kind not in LIFELESS
     )
     return Plan(seed, (*producers, *operators, *workers), fates, calm_at=260.0)
+
+
+def _outages(seed: int, chance: random.Random) -> Plan:
+    """Draw a plan in which handlers and operators pause for a while, and may die as they do."""
+
+    def pauses() -> tuple[Act, ...]:
+        return tuple(
+            Act(
+                at,
+                "pause",
+                which=chance.randrange(3),
+                duration=chance.choice([0.5, 4.0, 12.0, 30.0]),
+            )
+            for at in sorted(round(chance.uniform(0, 60), 3) for _ in range(4))
+        )
+
+    def submit(at: float) -> Act:
+        endings = ["ok", "ok", "pause and retry", "pause and reschedule", "pause and ok"]
+        endings += ["pause and die"] * (seed % 3 == 0)
+        count = chance.choice([1, 1, 4])
+        scripts = tuple(
+            ((chance.choice(endings), chance.choice([0.0, 0.1, 2.0])),) for _ in range(count)
+        )
+        return Act(at, "submit", scripts, task_type=chance.choice(["job", "job", "mail"]))
+
+    times = sorted(round(chance.uniform(0, 80), 2) for _ in range(8))
+    at = round(chance.uniform(5, 40), 3)
+    by_hand = (Act(at, "pause", which=1), Act(at + 20, "resume", which=1))
+    actors = (
+        Actor("producer", "producer", acts=tuple(map(submit, times)), **draw_clock(chance)),
+        *(Actor(f"pauser-{n}", "operator", acts=pauses(), **draw_clock(chance)) for n in range(2)),
+        Actor("operator", "operator", acts=by_hand * chance.randrange(2), **draw_clock(chance)),
+        *(_worker(chance, f"worker-{n}") for n in range(chance.randint(1, 3))),
+    )
+    trouble = chance.choice([0.0, 0.0, 0.03, 0.1])
+    fates = tuple(fate for actor in actors for fate in _fates(chance, actor, trouble))
+    return Plan(seed, actors, fates)
 
 
 def _prunes(seed: int, chance: random.Random) -> Plan:

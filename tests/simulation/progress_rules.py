@@ -15,6 +15,7 @@ from datetime import datetime
 from attrs import define, field, frozen
 
 from buquet import Task, TaskStatus
+from buquet.core.records import ALL_TASK_TYPES
 from tests.simulation.constants import control_gap
 from tests.simulation.engine import START
 from tests.simulation.hearing import Hearing
@@ -257,7 +258,9 @@ class ProgressRules(Rules):
             self._may_start_at(task, each) - self.hearing.delay(task, each)
             for each in self._workers
         )
-        return min(starts) < soon and not self._server.paused_since(task.task_type)
+        ends = self._server.pause_ends
+        pause_end = max(ends.get(name, 0) for name in (task.task_type, ALL_TASK_TYPES))
+        return min(starts) < soon and pause_end < START.timestamp() + soon
 
     # --- the rules
 

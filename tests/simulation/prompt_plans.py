@@ -34,6 +34,8 @@ def make(seed: int) -> Plan:
     plan = Plan(seed, workers, limited=("job",), concurrency=1, store=store, checks_progress=True)
     if seed % (4 * len(SCENES)) == 16:
         return _newcomers(plan, chance)
+    if seed % (4 * len(SCENES)) == 14:
+        return _timed_pauses(plan, chance)
     if seed % (4 * len(SCENES)) in (6, 11):
         return _switches(plan, chance)
     if seed % (4 * len(SCENES)) in (4, 9, 19):
@@ -141,6 +143,20 @@ def _switches(plan: Plan, chance: Random) -> Plan:
     fates = [Fate("canceller", n, kind, 15.0, "put control.json") for n in range(1, 6) if kind]
     plan = evolve(plan, fates=tuple(fates), constants={"cancel notes": chance.choice([1, 20])})
     return _with(_with(plan, canceller), _client(chance, "producer", tasks))
+
+
+def _timed_pauses(plan: Plan, chance: Random) -> Plan:
+    """A pause ends between two heartbeats of idle workers. Its author may be dead by then."""
+    plan = evolve(plan, actors=tuple(evolve(each, lease=90.0) for each in plan.workers))
+    at = round(chance.uniform(2, 5), 3)
+    if chance.random() < 0.4:
+        return _with(
+            plan, _client(chance, "producer", [_task(at, "pause and retry"), _task(at + 4)])
+        )
+    pause = Act(at, "pause", which=chance.randrange(2), task_type="plain")
+    pauses = [evolve(pause, duration=chance.uniform(2, 9)) for _ in range(chance.randint(1, 2))]
+    pauser = evolve(_client(chance, "pauser", pauses), dies=chance.choice([None, at + 0.5]))
+    return _with(_with(plan, pauser), _client(chance, "producer", [_task(at + 3)]))
 
 
 def _busy_day(plan: Plan, chance: Random) -> Plan:

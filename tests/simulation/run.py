@@ -50,6 +50,7 @@ from tests.simulation.engine import (
 )
 from tests.simulation.limit_rules import LimitRules
 from tests.simulation.network import LocalStore, SimStore
+from tests.simulation.pause_rules import PauseRules
 from tests.simulation.plan import A_DAY, CLOSER, Actor, Plan, make
 from tests.simulation.progress_rules import TICK, ProgressRules
 from tests.simulation.witness import KEPT, Violation, Witness
@@ -187,6 +188,7 @@ class _World:
     limits: LimitRules = field(init=False)
     dependencies: DependencyRules = field(init=False)
     progress: ProgressRules = field(init=False)
+    pauses: PauseRules = field(init=False)
     parts: list[Part] = field(factory=list)
     trace: list[str] = field(factory=list)
 
@@ -196,7 +198,9 @@ class _World:
         self.server.kept = self.plan.constants.get("tasks per key", KEPT)
         self.limits = LimitRules(self.server, self.plan)
         self.dependencies = DependencyRules(self.server, self.plan)
+        self.pauses = PauseRules(self.server)
         self.server.rules += [
+            self.pauses,
             self.limits,
             self.dependencies,
             resuming.ResumeRules(self.server, self.plan),
@@ -277,7 +281,14 @@ class _World:
         store = kind(process, self.server, self.plan.seed, fates, self._note, shares_commits)
         store.denied = actor.denied
         part = Part(
-            actor, process, store, self.server, self.limits, self.dependencies, self.progress
+            actor,
+            process,
+            store,
+            self.server,
+            self.limits,
+            self.dependencies,
+            self.progress,
+            self.pauses,
         )
         self.parts.append(part)
         return part
@@ -408,6 +419,7 @@ class _World:
         engine = self.engine
         sleep_until(engine.time + 100)  # what is still under way arrives
         if self.server.paused_since():
+            self.pauses.note_resume(CLOSER.name)
             closer.queue.resume()
         Sweeper(closer.queue, threads=1).sweep_once(full=bool(self.server.owed))
         self._check_deadlines()

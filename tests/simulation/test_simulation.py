@@ -99,6 +99,17 @@ def test_tasks_resume_from_their_own_progress() -> None:
 
 
 @pytest.mark.long
+def test_pauses_with_a_duration_hold_and_end() -> None:
+    seen: Counter[str] = Counter()
+    for seed in range(53, 53 + 20 * 64, 64):
+        outcome = run_seed(seed)
+        assert outcome.violation is None, f"python -m tests.simulation --first {seed}"
+        seen += outcome.counts
+
+    assert seen.keys() >= {"pauses extended", "ended pauses removed", "starts after an own pause"}
+
+
+@pytest.mark.long
 def test_cancels_and_pauses_arrive_on_time() -> None:
     seen: Counter[str] = Counter()
     for seed in range(126, 526, 20):

@@ -6,7 +6,7 @@ import json
 import math
 import re
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping
 from datetime import datetime, timedelta
 from itertools import count, takewhile
 from typing import Any, NoReturn
@@ -118,6 +118,9 @@ class Rules:
     def see_heartbeat(self, record: WorkerRecord) -> None:
         """A worker is alive, so this is the time to look for what it should have done."""
 
+    def see_pauses(self, old: Mapping[str, float], new: Mapping[str, float]) -> None:
+        """The control record was written. Each pause has its end, as in `Witness.pause_ends`."""
+
     def see_ring(self, body: bytes) -> None:
         """The doorbell was written."""
 
@@ -161,7 +164,8 @@ class Witness(MemoryStore):
     may start a claim whose task has been replaced since."""
     switched_at: datetime = START
     """When somebody paused or resumed something."""
-    _paused: dict[str, Any] = field(factory=dict)
+    pause_ends: dict[str, float] = field(factory=dict)
+    """When each stored pause ends, in epoch seconds; infinite if it lasts until a resume."""
     calm_since: datetime = START
     """When the last fault so far is over."""
     records: dict[str, WorkerRecord] = field(factory=dict)
@@ -239,9 +243,13 @@ class Witness(MemoryStore):
         stored = self.get(control.KEY)
         return {"paused": {}, "has_schedules": False} | (json.loads(stored.body) if stored else {})
 
-    def paused_since(self, task_type: str | None = None) -> datetime | None:
-        """Return since when a type is paused, or anything; None if it is not."""
-        paused = self.switches()["paused"].keys()
+    def paused_since(self, task_type: str | None = None, *, is_sure=False) -> datetime | None:
+        """Return since when a type is paused, or anything; None if it is not.
+
+        Around the end of a pause, processes may disagree. It then counts unless `is_sure`.
+        """
+        at = (self.now() + (UNSURE if is_sure else -UNSURE)).timestamp()
+        paused = {name for name, end in self.pause_ends.items() if end > at}
         is_paused = paused & {task_type, ALL_TASK_TYPES} if task_type else paused
         return self.switched_at if is_paused else None
 
@@ -279,8 +287,7 @@ class Witness(MemoryStore):
         elif key.startswith(keys.SCHEDULES):
             self._see_schedule(decode_schedule(body, key))
         elif key == control.KEY:
-            paused, self._paused = self._paused, self.switches()["paused"]
-            self.switched_at = self.switched_at if paused == self._paused else self.now()
+            self._see_control()
         elif key.startswith(keys.WORKERS):
             record = decode_worker(body, key)
             self.records[record.id] = record
@@ -293,6 +300,19 @@ class Witness(MemoryStore):
             self._see_ring(body)
         elif entry := keys.parse_entry(key):
             self._see_entry(entry, body)
+
+    def _see_control(self) -> None:
+        old = self.pause_ends
+        self.pause_ends = {
+            name: datetime.fromisoformat(pause["until"]).timestamp()
+            if "until" in pause
+            else math.inf
+            for name, pause in self.switches()["paused"].items()
+        }
+        if self.pause_ends != old:
+            self.switched_at = self.now()
+        for rules in self.rules:
+            rules.see_pauses(old, self.pause_ends)
 
     def _see_ring(self, body: bytes) -> None:
         self.counts["rings"] += 1

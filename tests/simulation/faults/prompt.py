@@ -2,9 +2,11 @@
 
 import json
 import math
+from datetime import timedelta
 
 from buquet.core import doorbell, keys
 from buquet.core.doorbell import Ring
+from buquet.core.records import pause_ends
 from tests.simulation.faults.planting import Catalog, returns, skip, with_altered
 
 catalog = Catalog("prompt")
@@ -191,3 +193,17 @@ add(
 @wrap("idle|prompt", "a resume that another thread has read counts as heard", f"{CLAIMS}.has_work")
 def _(has_work, claims, _paused):
     return has_work(claims, claims._context.ledger.control.last.paused)
+
+
+add(
+    "idle|prompt",
+    "the end of a pause is noticed only with a heartbeat",
+    f"{CLAIMS}.has_work",
+    lambda has_work, claims, paused: has_work(claims, paused.keys() - pause_ends(paused).keys()),
+)
+add(
+    "idle|prompt",
+    "a pause outlasts its duration",
+    "core.records.Control.without_ended_pauses",
+    lambda real, control, now: real(control, now - timedelta(seconds=20)),
+)

@@ -36,6 +36,7 @@ RECORDS = "ledger.worker_records.WorkerRecords"
 CLAIMED = "worker.claim.claimed_batch.ClaimedBatch"
 SCHEDULER = "worker.scheduler.scheduler.Scheduler"
 PLANNER = "client.planner.Planner"
+CONTROL = "ledger.control.ControlRecord"
 PRUNER = "client.prune.Pruner"
 
 
@@ -401,6 +402,37 @@ def _(pauses_read, scheduler, paused, **options):
 
 
 add("pause", "a pause is not obeyed", "worker.scheduler.rules.is_paused", returns(False))
+add("pause", "the newer pause wins", "core.records.longer_pause", lambda _, _stored, new: new)
+add("pause", "a pause is not extended", "core.records.longer_pause", lambda _, stored, _new: stored)
+add(
+    "pause",
+    "the end of a pause is not stored",
+    f"{CONTROL}.pause",
+    lambda pause, record, names, new: pause(record, names, evolve(new, until=None)),
+)
+add(
+    "pause",
+    "a pause ends early",
+    "core.records.Control.without_ended_pauses",
+    lambda real, control, now: real(control, now + timedelta(seconds=3)),
+)
+add("pause", "an ended pause stays", f"{CONTROL}.read_and_tidy", lambda _, record: record.read())
+add(
+    "pause",
+    "a worker hears of its own pause as others do",
+    f"{CONTROL}.note_own_pause_change",
+    skip,
+)
+
+
+@wrap("pause", "ended pauses are removed by a blind write", "ledger.control.write_record")
+def _(write_record, store, key, control, etag, tries):
+    if control.paused:
+        return write_record(store, key, control, etag, tries)
+    store.clock.sleep(2)  # as a slow request would, so that a new pause can come between
+    return store.put(key, b"{}")
+
+
 add(
     "G2",
     "what was cut off a lane is not listed again",
