@@ -9,14 +9,16 @@ import threading
 from collections.abc import Callable, Iterable, Iterator
 from datetime import datetime, timedelta
 from functools import lru_cache
-from itertools import chain, groupby, islice
+from itertools import chain, groupby, islice, repeat
 from operator import attrgetter, itemgetter
 from typing import cast
 
 from attrs import define, evolve, field
 
 from buquet.client.query import sql
-from buquet.client.query.candidates import CandidateBatch, ListedCandidates
+from buquet.client.query.candidates import CandidateBatch, KeyLister
+from buquet.client.query.listed import ListedCandidates
+from buquet.client.query.recent import read_object
 from buquet.client.query.read_ahead import ReadAhead, read_each, reading_threads
 from buquet.client.query.selection import Selection
 from buquet.clock import EPOCH
@@ -34,7 +36,13 @@ from buquet.store.base import PAGE, SqlStore, StoreProxy
 logger = logging.getLogger("buquet.client.query.ended")  # users filter by this name
 
 MAX_SORTED_BATCHES = 50
-"""The most batches that are read and sorted before the next task is yielded."""
+"""The most batches that are read and sorted before the next task is yielded, except by SQL."""
+
+TASKS_PER_ROUND = (1, 50, 150, 1000, 10_000)
+"""How many tasks a list on SQLite puts in order before it reads them. The last number repeats.
+
+Only the tasks of one round are kept in memory, so a batch may be read again in the next.
+"""
 
 CACHED_BATCHES = 64
 """How many batches are remembered while walking the index, since several keys may lead to one."""
@@ -47,10 +55,6 @@ READ_SHARE_OF_BUDGET = 0.38
 """The fraction of a search's allowed requests that is reserved for reading batches rather than
 listing keys. It is doubled when pending tasks are wanted, since a batch that exists only in its
 first entry takes two reads."""
-
-HEARTBEAT_LAG_NOTICE = (
-    "Tasks that ended since their worker's last heartbeat are not at the top yet."
-)
 
 
 class BudgetExhausted(Exception):
@@ -98,13 +102,13 @@ class Search:
         advance: Callable[[int], object] = lambda _: None,
     ) -> None:
         self._wanted = wanted
-        self._workers = ledger.workers
+        self._unmetered = ledger
         self._most = math.inf if isinstance(ledger.store, SqlStore) else most_requests
         self._meter = MeteredStore(ledger.store, self._most)
         self._ledger = ledger if math.isinf(self._most) else Ledger(cast(Store, self._meter))
-        threads = reading_threads(ledger.store)
-        self._ahead = ReadAhead(threads, lambda: self._most - self._meter.spent, advance)
-        self._listed: ListedCandidates | None = None
+        self._ahead = self._new_read_ahead(advance)
+        self._advance = advance
+        self._lister: KeyLister | None = None
         self._is_exhausted = False
         self.examined = 0
         """How many tasks have been read so far."""
@@ -112,12 +116,7 @@ class Search:
     @property
     def is_truncated(self) -> bool:
         """Whether tasks may be missing because the request budget ran out."""
-        return self._is_exhausted or (self._listed is not None and self._listed.is_partial)
-
-    @property
-    def is_from_heartbeats(self) -> bool:
-        """Whether the newest tasks were found through workers' heartbeats, which may be stale."""
-        return self._listed is not None and self._listed.is_from_heartbeats
+        return self._is_exhausted or (self._lister is not None and self._lister.is_partial)
 
     def __iter__(self) -> Iterator[Task]:
         """Iterate over the matching tasks, up to the selection's limit.
@@ -166,16 +165,15 @@ class Search:
             return read_batch(self._ledger, candidate.batch_id, candidate.entry)
 
         store = self._ledger.store
-        held = _SortBuffer()
-        found: Iterable[Iterable[CandidateBatch]]
         if isinstance(store, SqlStore):
-            found = [sql.candidates(store, wanted)]
-            precision = timedelta.resolution
-        else:
-            found = self._listed = ListedCandidates(store, wanted, self._workers, self._pages_left)
-            precision = timedelta(seconds=1)
+            tasks = self._read_in_order(sql.candidate_tasks(store, wanted))
+            yield from self._matching(tasks, wanted)
+            return
+        held = _SortBuffer()
+        self._listed = ListedCandidates(store, wanted, self._workers, self._pages_left)
+        precision = timedelta(seconds=1)
         try:
-            for candidates in self._rounds(found):
+            for candidates in self._rounds(self._listed):
                 yield from held.release(after=candidates[0].modified - precision)
                 batches = self._ahead.read(read, candidates)
                 for candidate, batch in zip(candidates, batches, strict=True):
@@ -185,6 +183,26 @@ class Search:
         except BudgetExhausted:
             self._is_exhausted = True
         yield from held.release(after=None)
+
+    def _read_in_order(self, candidates: Iterator[sql.CandidateTask]) -> Iterator[Task]:
+        """Yield the tasks of candidates that are in order, reading a batch once in a round."""
+
+        @lru_cache(1)  # a large batch spans several rounds
+        def read(candidate: CandidateBatch) -> tuple[Task, ...]:
+            batch = read_batch(self._ledger, candidate.batch_id, candidate.entry)
+            self._advance(1)
+            return batch.tasks if batch else ()
+
+        for size in chain(TASKS_PER_ROUND, repeat(TASKS_PER_ROUND[-1])):
+            batch_by_task_id = {each.task_id: each.batch for each in islice(candidates, size)}
+            if not batch_by_task_id:
+                return
+            tasks: dict[str, Task] = {}
+            for task_id, batch in batch_by_task_id.items():
+                if task_id not in tasks:
+                    tasks |= {each.id: each for each in read(batch) if each.id in batch_by_task_id}
+                if task_id in tasks:
+                    yield tasks.pop(task_id)
 
     def _rounds(self, groups: Iterable[Iterable[CandidateBatch]]) -> Iterator[list[CandidateBatch]]:
         """Yield each batch once, in lists of those to read together."""
@@ -200,6 +218,10 @@ class Search:
             unread = unseen(group)
             while candidates := list(islice(unread, self._ahead.size)):
                 yield candidates
+
+    def _new_read_ahead(self, advance: Callable[[int], object] = lambda _: None) -> ReadAhead:
+        threads = reading_threads(self._unmetered.store)
+        return ReadAhead(threads, lambda: self._most - self._meter.spent, advance)
 
     def _pages_left(self) -> float:
         reads = 2 if TaskStatus.PENDING in self._wanted.statuses else 1

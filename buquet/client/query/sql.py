@@ -9,13 +9,15 @@ docs/internals/protocol.md.
 
 from __future__ import annotations
 
+import heapq
 import json
 import re
 from collections import defaultdict
 from collections.abc import Container, Iterator
-from datetime import datetime, timedelta
-from itertools import islice, takewhile
+from datetime import UTC, datetime, timedelta
+from itertools import count, islice, takewhile
 from operator import itemgetter, methodcaller
+from typing import NamedTuple
 
 from attrs import evolve
 
@@ -28,7 +30,7 @@ from buquet.client.query.candidates import (
 from buquet.client.query.selection import Selection
 from buquet.client.query.stats import Tally, may_be_late
 from buquet.clock import EPOCH
-from buquet.core import keys
+from buquet.core import codec, keys
 from buquet.core.backlog import NEAR_DEADLINE, Backlog
 from buquet.core.calls import DJANGO_PREFIX, django_function_of, without_queue
 from buquet.core.index import INDEXED_STATUSES
@@ -48,6 +50,13 @@ _ROWS_PER_ROUND = (RECENT_TASKS_TO_LIST, 10 * RECENT_TASKS_TO_LIST, 100 * RECENT
 """How many of the newest rows a list asks for, as its reader goes on, before it asks for all.
 
 Each round starts over: a cursor would miss batches that have changed in between.
+"""
+
+MAX_SORTED_COPIES = 200
+"""How many batches that look copied a list sorts at a time.
+
+In a store that was copied object by object, the times of rows say nothing about their tasks. To get
+even the first page in order, a list would have to read every row.
 """
 
 # The parts of an entry's key.
@@ -92,9 +101,81 @@ def _key_at(store: SqlStore, prefix: str, number: int) -> str | None:
 # --- lists
 
 
-def candidates(store: SqlStore, wanted: Selection) -> Iterator[CandidateBatch]:
-    """Iterate over the batches that may match, last changed first. Batches may repeat."""
+class CandidateTask(NamedTuple):
+    """A task that may match. The one that changed last sorts first."""
+
+    age_at_epoch: timedelta
+    """Negative, so that a heap has the newest task on top."""
+    turn: int
+    """Breaks ties."""
+    task_id: str
+    batch: CandidateBatch
+
+
+def candidate_tasks(store: SqlStore, wanted: Selection) -> Iterator[CandidateTask]:
+    """Iterate over the tasks that may match, last changed first.
+
+    A batch may be written long after such a task has changed: for another task, or for a mark. So
+    a task is held back until no further batch can have a newer one.
+    """
+    held: list[CandidateTask] = []
+    turns = count()
+    copies = 0
+    for batch in _candidate_batches(store, wanted):
+        while held and held[0].age_at_epoch <= EPOCH - batch.modified:
+            yield heapq.heappop(held)
+            copies = 0
+        changes, looks_copied = _skim(store, batch, wanted)
+        for task_id, changed_at in reversed(changes.items()):
+            heapq.heappush(held, CandidateTask(EPOCH - changed_at, next(turns), task_id, batch))
+        if changes and looks_copied:
+            copies += 1
+        if copies == MAX_SORTED_COPIES:
+            yield from sorted(held)
+            held.clear()
+            copies = 0
+    yield from sorted(held)
+
+
+def _skim(
+    store: SqlStore, batch: CandidateBatch, wanted: Selection
+) -> tuple[dict[str, datetime], bool]:
+    """Parse a batch as plain JSON, which is far quicker than decoding its tasks.
+
+    Return the last change of each task that may match, by id, and whether the batch looks copied:
+    nothing in it explains why it was written so late.
+    """
+    rows = store.select(
+        "SELECT body FROM buquet_objects WHERE key IN (:object, :entry) ORDER BY key DESC LIMIT 1",
+        object=keys.batch_key(batch.batch_id),
+        entry=batch.entry.key if batch.entry else None,
+    )
+    changes = {}
+    try:
+        document = codec.loads(rows[0][0])
+        times = [datetime.fromisoformat(mark["at"]) for mark in document.get("marks", ())]
+        for task in document["tasks"]:
+            status = task.get("status", TaskStatus.PENDING)
+            changed_at = datetime.fromisoformat(task["updated_at"])
+            if status in wanted.statuses and not (wanted.until and changed_at >= wanted.until):
+                changes[str(task["id"])] = changed_at
+            times.append(changed_at)
+            if status == TaskStatus.RUNNING:  # its worker writes the batch to park the entry
+                times.append(batch.modified)
+        return changes, batch.modified - max([EPOCH, *times]) > MODIFIED_TIME_TOLERANCE
+    except (LookupError, AttributeError, TypeError, ValueError):
+        # The batch is damaged or gone. The caller reads it for this id, and logs any damage.
+        return {batch.batch_id: batch.modified}, False
+
+
+def _candidate_batches(store: SqlStore, wanted: Selection) -> Iterator[CandidateBatch]:
+    """Yield each batch that may match once, newest first.
+
+    No matching task of a batch, or of a further one, has changed after the batch's `modified`.
+    """
     filters = "".join(f" AND {each}" for each in _filter_conditions(wanted))
+    seen: set[str] = set()
+    ended_before = datetime.max.replace(tzinfo=UTC)
     for ended_since in _ended_minutes(store, wanted):
         query = " UNION ALL ".join(
             f"SELECT key, modified FROM buquet_objects WHERE {condition}{filters}"
@@ -103,9 +184,13 @@ def candidates(store: SqlStore, wanted: Selection) -> Iterator[CandidateBatch]:
         for limit in (*_ROWS_PER_ROUND, -1):
             rows = store.select(f"{query} ORDER BY modified DESC LIMIT {limit}")
             listed = (Listed(key, EPOCH + at * timedelta.resolution) for key, at in rows)
-            yield from candidates_of(listed, wanted)
+            for batch in candidates_of(listed, wanted):
+                if batch.batch_id not in seen:
+                    seen.add(batch.batch_id)
+                    yield evolve(batch, modified=min(batch.modified, ended_before))
             if len(rows) < limit:
                 break
+        ended_before = keys.time_of_epoch_minute(ended_since)
 
 
 def _ended_minutes(store: SqlStore, wanted: Selection) -> Iterator[int]:
