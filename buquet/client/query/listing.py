@@ -16,9 +16,7 @@ from typing import cast
 from attrs import define, evolve, field
 
 from buquet.client.query import sql
-from buquet.client.query.candidates import CandidateBatch, KeyLister
-from buquet.client.query.listed import ListedCandidates
-from buquet.client.query.recent import read_object
+from buquet.client.query.candidates import CandidateBatch, ListedCandidates
 from buquet.client.query.read_ahead import ReadAhead, read_each, reading_threads
 from buquet.client.query.selection import Selection
 from buquet.clock import EPOCH
@@ -55,6 +53,10 @@ READ_SHARE_OF_BUDGET = 0.38
 """The fraction of a search's allowed requests that is reserved for reading batches rather than
 listing keys. It is doubled when pending tasks are wanted, since a batch that exists only in its
 first entry takes two reads."""
+
+HEARTBEAT_LAG_NOTICE = (
+    "Tasks that ended since their worker's last heartbeat are not at the top yet."
+)
 
 
 class BudgetExhausted(Exception):
@@ -102,13 +104,14 @@ class Search:
         advance: Callable[[int], object] = lambda _: None,
     ) -> None:
         self._wanted = wanted
-        self._unmetered = ledger
+        self._workers = ledger.workers
         self._most = math.inf if isinstance(ledger.store, SqlStore) else most_requests
         self._meter = MeteredStore(ledger.store, self._most)
         self._ledger = ledger if math.isinf(self._most) else Ledger(cast(Store, self._meter))
-        self._ahead = self._new_read_ahead(advance)
+        threads = reading_threads(ledger.store)
+        self._ahead = ReadAhead(threads, lambda: self._most - self._meter.spent, advance)
         self._advance = advance
-        self._lister: KeyLister | None = None
+        self._listed: ListedCandidates | None = None
         self._is_exhausted = False
         self.examined = 0
         """How many tasks have been read so far."""
@@ -116,7 +119,12 @@ class Search:
     @property
     def is_truncated(self) -> bool:
         """Whether tasks may be missing because the request budget ran out."""
-        return self._is_exhausted or (self._lister is not None and self._lister.is_partial)
+        return self._is_exhausted or (self._listed is not None and self._listed.is_partial)
+
+    @property
+    def is_from_heartbeats(self) -> bool:
+        """Whether the newest tasks were found through workers' heartbeats, which may be stale."""
+        return self._listed is not None and self._listed.is_from_heartbeats
 
     def __iter__(self) -> Iterator[Task]:
         """Iterate over the matching tasks, up to the selection's limit.
@@ -218,10 +226,6 @@ class Search:
             unread = unseen(group)
             while candidates := list(islice(unread, self._ahead.size)):
                 yield candidates
-
-    def _new_read_ahead(self, advance: Callable[[int], object] = lambda _: None) -> ReadAhead:
-        threads = reading_threads(self._unmetered.store)
-        return ReadAhead(threads, lambda: self._most - self._meter.spent, advance)
 
     def _pages_left(self) -> float:
         reads = 2 if TaskStatus.PENDING in self._wanted.statuses else 1
