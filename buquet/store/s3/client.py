@@ -24,6 +24,7 @@ from buquet.clock import Clock, StoreClock
 from buquet.concurrency.hosts import use_patched_ssl_in
 from buquet.errors import ConfigurationError, StoreMisconfigured
 from buquet.store.s3.errors import ErrorKind, check_response, classify
+from buquet.store.s3.session import new_session
 
 CONNECT_TIMEOUT_SECONDS = 5
 READ_TIMEOUT_SECONDS = 10
@@ -141,13 +142,12 @@ class S3Client:
         return float(max(READ_TIMEOUT_SECONDS, *(each or math.inf for each in given)))
 
     def _create(self, timeout: float | None) -> Any:
-        import boto3
         from botocore import httpsession
         from botocore.config import Config
 
         use_patched_ssl_in(httpsession)
         if not self._clients:  # not the default session: it is the caller's, and not thread-safe
-            self._session = self._user_session or boto3.Session()
+            self._session = self._user_session or new_session()
         ours = Config(
             connect_timeout=CONNECT_TIMEOUT_SECONDS,
             read_timeout=READ_TIMEOUT_SECONDS,
