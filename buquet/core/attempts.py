@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from typing import Any, NamedTuple
 
 from attrs import field, frozen
@@ -18,6 +18,9 @@ FAILURES_BY_SAMPLE_SIZE = {50: 15, 10: 5}
 """How many of a type's last attempts must have failed. The large sample finds a type that fails
 for a part of its tasks. The small one finds a type whose handlers pause it after a few failures:
 in a longer sample, or a span of time, the successes from before the outage would hide those."""
+
+SUCCESSES_OF_A_RECOVERY = 10
+"""After this many successes in a row, earlier failures no longer count."""
 
 KEPT_ATTEMPTS = max(FAILURES_BY_SAMPLE_SIZE)
 """How many attempts of each type a worker reports."""
@@ -41,6 +44,7 @@ class FailingType(NamedTuple):
     name: str
     failures: int
     attempts: int
+    last_failure_at: datetime
 
 
 def as_milliseconds(moment: datetime) -> int:
@@ -51,15 +55,24 @@ def as_milliseconds(moment: datetime) -> int:
 def failing_types(reports: Iterable[RecentAttempts], now: datetime) -> Iterator[FailingType]:
     """Yield the types of which many recent attempts have failed, over all workers, by name."""
     earliest = as_milliseconds(now - ATTEMPT_MEMORY)
+    latest = as_milliseconds(
+        now + ATTEMPT_MEMORY
+    )  # a later time is damage, and may fit no datetime
     attempts_by_name: dict[str, list[tuple[int, bool]]] = defaultdict(list)
     for report in reports:
         attempts_by_name[report.name] += [(at, True) for at in report.failed]
         attempts_by_name[report.name] += [(at, False) for at in report.completed]
     for name, attempts in sorted(attempts_by_name.items()):
-        newest_first = sorted(attempts, reverse=True)
-        outcomes = [has_failed for at, has_failed in newest_first if at > earliest]
+        newest_first = sorted(
+            (each for each in attempts if earliest < each[0] < latest), reverse=True
+        )
+        outcomes = [has_failed for _, has_failed in newest_first]
+        if not any(outcomes[:SUCCESSES_OF_A_RECOVERY]):
+            continue
+        last_failure, _ = newest_first[outcomes.index(True)]
+        last_failure_at = datetime.fromtimestamp(last_failure / 1000, UTC)
         for size, too_many in FAILURES_BY_SAMPLE_SIZE.items():
             sample = outcomes[:size]
             if sum(sample) >= too_many:
-                yield FailingType(name, sum(sample), len(sample))
+                yield FailingType(name, sum(sample), len(sample), last_failure_at)
                 break

@@ -75,7 +75,7 @@ def site_files(port):
     send_mail = send_mail.replace("duration=60", "duration=5")
     settings = f"globals().pop('MAILERS', None)\nEMAIL_HOST, EMAIL_PORT = '127.0.0.1', {port}\n"
     return {
-        "shop/tasks.py": "\n".join(["from buquet import PermanentError", deliver, send_mail]),
+        "shop/tasks.py": "\n".join([deliver, send_mail]),
         "mysite/settings.py": settings,
     }
 
@@ -102,7 +102,9 @@ def test_the_site_gets_through_a_refusal_and_a_hang_of_its_mail_server(tmp_path)
             def submit_mails(count):
                 return [
                     queue.submit(
-                        "send_mail", {"to": "ann@example.org", "text": "Hi"}, max_retries=15
+                        "send_mail",
+                        {"to": "ann@example.org", "subject": "Hi", "text": "Grüße"},
+                        max_retries=15,
                     )
                     for _ in range(count)
                 ]
@@ -127,7 +129,9 @@ def test_the_site_gets_through_a_refusal_and_a_hang_of_its_mail_server(tmp_path)
             server.hangs = False
             await_true(lambda: len(server.mails) == len(mails) + 1, PATIENCE)
             await_true(lambda: not queue.paused(), PATIENCE)
-            gone = queue.submit("send_mail", {"to": "gone@example.org", "text": "Hi"})
+            gone = queue.submit(
+                "send_mail", {"to": "gone@example.org", "subject": "Hi", "text": "Grüße"}
+            )
             assert queue.wait(gone.id, timeout=PATIENCE).attempt == 1
             assert not queue.paused()
             assert statuses()["send_mail", "completed"] == len(mails)

@@ -6,14 +6,13 @@ from contextlib import contextmanager
 from email.message import Message
 from functools import partial
 from io import BytesIO
-from smtplib import SMTPDataError, SMTPRecipientsRefused, SMTPServerDisconnected
+from smtplib import SMTPDataError, SMTPRecipientsRefused, SMTPSenderRefused, SMTPServerDisconnected
 from types import SimpleNamespace
 from urllib.error import HTTPError, URLError
 
 import pytest
 from attrs import evolve
 
-import buquet
 from buquet import Queue, Registry, Worker, current_context
 from buquet.cli.commands.outage_checks import check_outcomes, check_threads
 from tests.docs.reading import ROOT, python_under
@@ -29,9 +28,9 @@ ALERT = "One mail for many failures"
 
 UNPREPARED = """
 @tasks.task("send_mail", max_retries=RETRIES)
-def send_mail(to, text):
-    with SMTP("mail.example.org") as server:
-        server.sendmail("shop@example.org", [to], text)
+def send_mail(to, subject, text):
+    with SMTP("mail.example.org"):
+        pass
 """
 
 on_fleets = pytest.mark.parametrize("workers", [1, 4])
@@ -66,13 +65,15 @@ class Provider:
             raise ConnectionRefusedError(111, "Connection refused")
         yield self
 
-    def sendmail(self, _sender, recipients, text):
-        [to] = recipients
+    def send_message(self, message):
+        to, text = message["To"], message.get_content().strip()
         if to.isdecimal():
             raise SMTPRecipientsRefused({to: (int(to), b"No such mailbox")})
         if text == "spam":
             raise SMTPDataError(554, b"Rejected")
-        self.delivered.append((self.fleet.engine.time, to, text))
+        if text == "huge":
+            raise SMTPSenderRefused(552, b"Too large", message["From"])
+        self.delivered.append((self.fleet.engine.time, to, f"{message['Subject']}: {text}"))
 
     def urlopen(self, url, body, timeout):
         if self._connect(timeout):
@@ -109,8 +110,7 @@ class Site:
 
     def _import(self, code, constants, queue):
         tasks = Registry()
-        names = {name: getattr(buquet, name) for name in buquet.__all__}
-        names |= {"__name__": "site", "tasks": tasks, **constants}
+        names = {"__name__": "site", "tasks": tasks, **constants}
         exec(code, names)
         tasks.task("code", ttl=60)(lambda: self.fleet.bucket.clock.sleep(0.1))
         names |= {"SMTP": self.provider.smtp, "urlopen": self.provider.urlopen}
@@ -137,7 +137,7 @@ class Site:
         return submitted
 
     def mail(self, to="ann@example.org", text="Hello"):
-        return self.module.send_mail.submit(to, text)
+        return self.module.send_mail.submit(to, "News", text)
 
     def sms(self, text="Hello"):
         return self.module.send_sms.submit(text)
@@ -228,9 +228,9 @@ def test_a_provider_that_answers_429_is_left_alone(fleet, workers):
 @on_fleets
 def test_a_message_that_the_provider_refuses_pauses_nothing(fleet, workers):
     site = Site(fleet, workers, recipe(MAIL, SMS, SHARED))
-    for_good = [site.mail("550"), site.sms("400")]
-    retried = [site.mail("450"), site.mail(text="spam"), site.sms("500")]
-    retried.append(site.module.receipt.submit("550"))
+    for_good = [site.mail("550"), site.mail(text="spam"), site.mail(text="huge"), site.sms("400")]
+    for_good.append(site.module.receipt.submit("550"))
+    retried = [site.mail("450"), site.sms("500"), site.module.receipt.submit("450")]
 
     mails = site.traffic(MINUTE, 1, site.mail)
     fleet.run(5)
@@ -279,8 +279,8 @@ def test_many_failures_make_one_mail_which_outlasts_an_outage(fleet, workers):
     [(_, to, text)] = site.provider.delivered
     assert site.statuses(failures).keys() == {"failed"}
     assert site.statuses(site.codes).keys() == {"completed"}
-    assert (to, text.isascii()) == ("admin@example.org", True)  # or smtplib would refuse it
-    assert text.startswith("Subject: broken has failed\n\n'ValueError")
+    assert to == "admin@example.org"
+    assert text.startswith("broken has failed: ValueError: größe")
 
 
 @on_fleets

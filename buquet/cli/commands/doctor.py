@@ -47,7 +47,7 @@ _LEVEL_STYLES = {Level.OK: "green", Level.WARN: "yellow", Level.FAIL: "bold red"
 
 
 def doctor(session: Session) -> None:
-    """Check the store, permissions, workers, waiting tasks and recent failures.
+    """Check the store, permissions, workers and tasks.
 
     Lines that start with warn or fail say what to do. The exit code is 1 if a check fails. The
     checks leave nothing in the store.

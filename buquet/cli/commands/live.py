@@ -243,7 +243,8 @@ def _screen_lines(queue: Queue, width: int, names: tuple[str, ...] | None = None
     ]
     notices = []
     if found.paused:
-        notices.append(f"paused: {describe_pauses(found.paused, found.paused_until, now)}")
+        pauses = describe_pauses(found.paused, found.paused_until, now)
+        notices += textwrap.wrap(f"paused: {pauses}", width)
     if only:
         notices += textwrap.wrap(only.notice, width)
     if found.unserved:

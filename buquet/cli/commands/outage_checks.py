@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections import Counter
 from collections.abc import Collection, Iterator
 from datetime import datetime, timedelta
@@ -32,7 +33,14 @@ def stalled_workers(alive: Collection[WorkerRecord], found: Stats) -> list[Worke
         if worker.stalled_since
         and worker.heartbeat_at - worker.stalled_since >= STALLED_AFTER
         and not due_types.isdisjoint(worker.task_types)
+        and not _makes_progress(worker)
     ]
+
+
+def _makes_progress(worker: WorkerRecord) -> bool:
+    """Return whether the task in each thread has lately reported progress, and so is only long."""
+    since = worker.heartbeat_at - STALLED_AFTER
+    return sum(progress.at > since for progress in worker.progress.values()) >= worker.threads
 
 
 def check_threads(
@@ -73,10 +81,11 @@ def _advice(stalled: Collection[WorkerRecord]) -> str:
 def check_outcomes(workers: Collection[WorkerRecord], now: datetime) -> Iterator[Finding]:
     """Warn of each type of which many recent attempts have failed, by the workers' heartbeats."""
     failing = list(failing_types((each for worker in workers for each in worker.attempts), now))
-    for name, failures, attempts in failing:
+    for name, failures, attempts, last_failure_at in failing:
         fault = (
-            f"{failures} of the last {attempts} attempts of {name} have failed. To see why, run "
-            f"buquet report --since 15m --type {name}. If its service is down, pause the type."
+            f"{failures} of the last {attempts} attempts of {name} have failed, most recently "
+            f"{texts.relative(last_failure_at, now)}. To see why, run buquet report --since 15m "
+            f"--type {shlex.quote(name)}. If its service is down, pause the type."
         )
         yield Finding(Level.WARN, "outcomes", fault)
     # Without a worker nothing is known, and "ok" would mislead.

@@ -21,6 +21,7 @@ from buquet.core import texts
 from buquet.core.records import (
     ALL_TASK_TYPES,
     QUEUE_PAUSE_PREFIX,
+    Pause,
     pause_ends,
     pauses_that_apply,
     queue_of,
@@ -73,10 +74,10 @@ def pause(
                 f"{task_type}"
             )
         queue.pause(task_type, queue_name=names, duration=duration)
-        ends = pause_ends(queue.paused()) if duration else None  # a longer pause may have won
+        stored = queue.paused() if duration else None  # a longer pause may have won
     if is_created:
         show.warn(f"Created the file {str(path)!r} to store the pause.")
-    _print_pauses(session, _names_of_pauses(task_type, names), ends, now)
+    _print_pauses(session, _names_of_pauses(task_type, names), stored, now)
     if task_type not in {None, ALL_TASK_TYPES, *served, *queues, *waiting}:
         show.note("Check the spelling. No task with this name is waiting.")
         show.note(f"If it is a queue, run: buquet pause --queue-name {task_type}")
@@ -147,12 +148,14 @@ def _print_result(session: Session, done: str, keys: Sequence[str]) -> None:
 
 
 def _print_pauses(
-    session: Session, names: Sequence[str], ends: Mapping[str, datetime] | None, now: datetime
+    session: Session, names: Sequence[str], stored: Mapping[str, Pause] | None, now: datetime
 ) -> None:
-    """Say what is paused now. `ends` is None if no duration was asked for."""
-    if ends is None:
+    """Say what is paused now. `stored` is None if no duration was asked for."""
+    if stored is None:
         _print_result(session, "paused", names)
         return
+    ends = dict.fromkeys(set(names) - stored.keys(), now)  # so short that they are over
+    ends |= pause_ends(stored)
     if session.as_json:
         paused_until = {name: rfc3339(ends[name]) for name in names if name in ends}
         show.say_json({"paused": ", ".join(names), "paused_until": paused_until})

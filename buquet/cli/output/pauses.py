@@ -24,8 +24,8 @@ def pause_notice(
     paused: Collection[str], ends: Mapping[str, datetime], now: datetime, command: str
 ) -> str:
     """Return sentences that name the pauses, and say that `command` ends them."""
-    all_end = all(name in ends for name in _relevant(paused, ends))
-    until = "until then, or until" if all_end else "until"
+    has_ends = any(name in ends for name in _relevant(paused, ends))
+    until = "until their pause ends, or" if has_ends else "until"
     what = describe_pauses(paused, ends, now)
     return f"Paused: {what}. Workers skip these tasks {until} you run {command}."
 

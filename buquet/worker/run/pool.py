@@ -164,6 +164,7 @@ class Pool:
         """Claim no more tasks. The run goes on until its claims have ended."""
         self._dispatcher.stop_claiming()
         self.is_at_max_tasks = True
+        logger.info("Reached max_tasks. Taking no more tasks, and stopping when these have ended.")
         # Not at once: the last task has just started, and needs time to get anywhere.
         grace = self._settings.grace.total_seconds()
         self._handlers_give_up_at = self._ledger.store.clock.monotonic() + grace

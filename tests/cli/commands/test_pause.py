@@ -63,4 +63,8 @@ def test_a_pause_that_outlasts_that_of_everything_is_named_too(cli, queue):
     notice = " ".join(cli("workers").stderr.split())
 
     assert "Paused: mail, everything until " in notice
-    assert "Workers skip these tasks until you run `buquet resume`." in notice
+    assert "Workers skip these tasks until their pause ends, or you run `buquet resume`." in notice
+
+
+def test_a_pause_that_is_over_at_once_is_not_called_endless(cli):
+    assert "without an end" not in cli("pause", "mail", "--duration", "0.000001").stderr
