@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from datetime import datetime, timedelta
 from functools import cache, partial
 from itertools import chain, compress, islice, takewhile
@@ -25,16 +26,22 @@ from buquet.core import index, keys
 from buquet.core.index import MIN_PRUNE_AGE
 from buquet.core.model import Batch, Task, TaskStatus
 from buquet.core.schedule import Schedule
-from buquet.core.times import Duration, format_duration
+from buquet.core.times import Duration, earlier, format_duration
 from buquet.core.timing import ended_at
-from buquet.errors import BuquetError, InvalidOptions, StoreError, StoreUnsuitable
+from buquet.errors import (
+    BuquetError,
+    InvalidOptions,
+    StoreAccessDenied,
+    StoreError,
+    StoreUnsuitable,
+)
 from buquet.handlers.resolve import non_negative_timedelta
 from buquet.ledger.ledger import Ledger
 from buquet.ledger.lock import Lock
 from buquet.ledger.payloads import payload_keys
 from buquet.ledger.reader import SINGLE_BATCH_ERRORS
 from buquet.pickles import public
-from buquet.store import PAGE, Listed, Store, check_deleting, walk
+from buquet.store import PAGE, Listed, check_deleting, journal, walk
 
 logger = logging.getLogger(__name__)
 
@@ -153,7 +160,7 @@ class Pruner:
         report = PruneReport()
         store = self._ledger.store
         # Batches first, so that the keys deleted with them are not counted as orphans.
-        for found in (walk(store, keys.BATCHES), _walk_auxiliary_keys(store)):
+        for found in (walk(store, keys.BATCHES), self._walk_auxiliary_keys()):
             while page := list(islice(found, PAGE)):
                 self._prune_among(page, report)
         self.warn_if_store_is_unsuitable()
@@ -203,12 +210,23 @@ class Pruner:
         return chain(
             walk(store, keys.BATCHES, after=start),
             takewhile(lambda listed: listed.key <= start, walk(store, keys.BATCHES)),
-            _walk_auxiliary_keys(store),
+            self._walk_auxiliary_keys(),
         )
+
+    def _walk_auxiliary_keys(self) -> Iterator[Listed]:
+        """List what may outlive its tasks: payloads, ended keys, limits and old journal records."""
+        store = self._ledger.store
+        for prefix in (keys.PAYLOADS, keys.ENDED, keys.LIMITS):
+            yield from walk(store, prefix)
+        if self._ledger.journal and not self._is_dry:
+            first_old_key = journal.key_before(earlier(self._ledger.now(), self._older_than))
+            with suppress(StoreAccessDenied):  # a policy may leave the journal out
+                yield from walk(store, journal.JOURNAL, after=first_old_key)
 
     def _prune_among(self, page: Sequence[Listed], report: PruneReport) -> None:
         now = self._ledger.now()
         old = [each.key for each in page if now - each.modified > self._older_than]
+        self._delete_journal_records(page)
         owned = list(filter(_owning_batch_id, old))
         orphans = list(compress(owned, act_on_each(self._belongs_to_no_task, owned, name="prune")))
         report.payloads += sum(key.startswith(keys.PAYLOADS) for key in orphans)
@@ -229,6 +247,14 @@ class Pruner:
                 report.reserved += result.reserved
                 report.needed += result.needed
         self._delete([each for each in results if isinstance(each, _PrunableBatch)], report)
+
+    def _delete_journal_records(self, page: Sequence[Listed]) -> None:
+        records = [record for each in page if (record := journal.parse_record_key(each.key))]
+        if self._ledger.journal and records:
+            with suppress(StoreAccessDenied):  # a policy may leave the journal out
+                # Some of their tasks may stay, and lists must not rely on records for those.
+                self._ledger.journal.move_start(max(record.at for record in records))
+                self._ledger.store.delete([record.key for record in records])
 
     def _read(self, now: datetime, key: str) -> _PrunableBatch | PruneReport | None:
         """Read a batch. Return the keys to delete with it, or the counts of its kept tasks."""
@@ -315,11 +341,6 @@ class Pruner:
             return True
         owned = index.ended_keys(batch).union(*map(payload_keys, batch.tasks))
         return key not in owned
-
-
-def _walk_auxiliary_keys(store: Store) -> Iterator[Listed]:
-    """List the keys that may outlive their tasks: payloads, the ended-tasks index, and limits."""
-    return chain(walk(store, keys.PAYLOADS), walk(store, keys.ENDED), walk(store, keys.LIMITS))
 
 
 def _owning_batch_id(key: str) -> str | None:

@@ -92,7 +92,7 @@ class WorkerRecord:
     """How many tasks ended in each minute of the last hour, without empty minutes."""
     recent: Mapping[str, Any] = field(factory=dict, repr=False)
     """The ids of the batches in which the worker most recently ended tasks, each with that time in
-    epoch seconds."""
+    epoch seconds. Only versions up to 0.6 report them."""
     version: str = "0.1.0"
     """The worker's version of buquet. 0.1.0 did not report it."""
     limits: tuple[str, ...] = field(default=(), repr=False)
@@ -111,6 +111,8 @@ class WorkerRecord:
     """The last attempts of each type that has failed lately. Versions up to 0.6 report none."""
     stalled_since: datetime | None = field(default=None, validator=require_timezone, repr=False)
     """Since when each heartbeat has found all threads taken, and no task has completed."""
+    keeps_journal: bool = field(default=False, repr=False)
+    """Whether it records the entries that it deletes. Versions up to 0.6 don't."""
     extra: Mapping[str, Any] = field(factory=dict, repr=False)
 
     @property

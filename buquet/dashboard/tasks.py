@@ -12,7 +12,7 @@ from typing import Any
 
 from buquet.client.change.actions import ACTIONS
 from buquet.client.query.inspector import expand_batch_prefix_to_task_id
-from buquet.client.query.listing import HEARTBEAT_LAG_NOTICE, MAX_FIRST_PAGE_REQUESTS
+from buquet.client.query.listing import MAX_FIRST_PAGE_REQUESTS
 from buquet.client.query.selection import Selection
 from buquet.core import texts, timing
 from buquet.core.model import Task, TaskStatus, without_unread_payloads
@@ -143,8 +143,6 @@ def _search(
         note = warning(SORT_LIMIT_NOTE) if next(tasks, None) else None
     if search.is_truncated:
         note = _partial_search_note(view, search.examined, further, has_found=bool(found))
-    elif search.is_from_heartbeats and found and not note:
-        note = widgets.note(HEARTBEAT_LAG_NOTICE)
     return found, note
 
 

@@ -8,11 +8,9 @@ import os
 import re
 import socket
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
 from datetime import datetime, timedelta
-from operator import itemgetter
 
-from attrs import define, evolve, field
+from attrs import define, field
 
 from buquet.clock import EPOCH
 from buquet.concurrency.fan_out import act_on_each
@@ -20,9 +18,8 @@ from buquet.concurrency.shield import shielded
 from buquet.core import codec, keys
 from buquet.core.model import Batch, Task, TaskStatus
 from buquet.core.records import Progress, WorkerRecord
-from buquet.errors import DamagedObject, StoreUnavailable, StoreUnclear
+from buquet.errors import DamagedObject, StoreUnavailable
 from buquet.ledger.compare_and_set import PacedTries, put_if_unchanged
-from buquet.ledger.shared_records import read_record
 from buquet.store import Listed, Store, walk
 
 logger = logging.getLogger(__name__)
@@ -84,45 +81,6 @@ class WorkerRecords:
     def forget(self, worker_id: str) -> None:
         """Delete a worker's record."""
         self._store.delete([keys.worker_key(worker_id)])
-
-    def add_to_stopped_workers(self, record: WorkerRecord, most: int) -> None:
-        """Save the ids of a stopping worker's recent batches in `stopped-workers.json`.
-
-        All stopped workers share that record, which keeps only the latest `most` batches.
-        """
-        for _ in self._tries(2 * MAX_TRIES, within=2.0):
-            earlier, etag = self._read_stopped()
-            ends = [
-                (batch_id, ended_at)
-                for worker in (*earlier, record)
-                for batch_id, ended_at in worker.recent.items()
-                if isinstance(ended_at, int)
-            ]
-            ends.sort(key=itemgetter(1))
-            left = evolve(
-                record, recent=dict(ends[-most:]), running=(), names={}, progress={}, lease_ids={}
-            )
-            body = codec.encode_record(left)
-            with suppress(StoreUnclear):  # that is how Ceph answers the loser of a race
-                result = self._store.put(
-                    keys.STOPPED_WORKERS, body, if_match=etag, if_absent=etag is None
-                )
-                if isinstance(result, str):
-                    return
-
-    def stopped(self) -> list[WorkerRecord]:
-        """Read `stopped-workers.json`, which names the batches that stopped workers last ran.
-
-        The list has that one record, or is empty if there is none.
-        """
-        return self._read_stopped()[0]
-
-    def _read_stopped(self) -> tuple[list[WorkerRecord], str | None]:
-        # It is only a hint, so damage is not worth a warning.
-        record, etag = read_record(
-            self._store, keys.STOPPED_WORKERS, codec.decode_worker, lambda _: None
-        )
-        return [record] if record else [], etag
 
     def progress(self, task: Task) -> Progress | None:
         """Read the progress of the running attempt of a task; None if it has reported none."""

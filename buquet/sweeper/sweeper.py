@@ -207,6 +207,9 @@ class Sweeper:
         self, lapsed: list[WorkerRecord], now: datetime, report: SweepReport
     ) -> None:
         for record in lapsed:
+            # Once its record is gone, nothing else tells lists that the journal lacks its tasks.
+            if self._ledger.journal and not record.keeps_journal:
+                self._ledger.journal.move_start(record.lease_expires_at)
             if now - record.lease_expires_at > DEAD_WORKER_RETENTION:
                 self._ledger.workers.forget(record.id)
                 report.tidied += 1

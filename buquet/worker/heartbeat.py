@@ -4,18 +4,17 @@ from __future__ import annotations
 
 import logging
 import math
-from collections import Counter, deque
+from collections import Counter
 from collections.abc import Callable
 from datetime import datetime
 from typing import Any, Protocol
 
 from attrs import Factory, define, evolve, field
 
-from buquet.client.query.candidates import RECENT_TASKS_TO_LIST
 from buquet.clock import Event
 from buquet.concurrency.threads import taking_turns
-from buquet.core.keys import batch_id_of_task, minute_of
-from buquet.core.model import Revision, Task, TaskStatus
+from buquet.core.keys import minute_of
+from buquet.core.model import Revision, TaskStatus
 from buquet.core.records import Control, Ended, WorkerRecord
 from buquet.errors import BuquetError
 from buquet.events import metrics
@@ -84,11 +83,6 @@ class Heartbeat:
     _ended_by_minute_and_status: Counter[tuple[int, TaskStatus]] = field(
         factory=Counter, init=False
     )
-    _recently_ended_tasks: deque[tuple[str, datetime]] = field(
-        factory=lambda: deque(maxlen=RECENT_TASKS_TO_LIST), init=False
-    )
-    """The tasks that have ended most recently, for the worker's record. Listings of recent tasks
-    use them, since a completed task has no index entry."""
     _control_fresh_until: float = field(default=-math.inf, init=False)
     _own_pause_changes_read: int = field(default=0, init=False)
     _etag: str | None = field(default=None, init=False)
@@ -98,12 +92,11 @@ class Heartbeat:
         default=Factory(lambda self: self._ledger.store.clock.event(), takes_self=True), init=False
     )
 
-    def count_end(self, task: Task, revision: Revision) -> None:
+    def count_end(self, revision: Revision) -> None:
         """Count a revision of a task, if it completes, fails or expires the task."""
         if revision.status in _COUNTED_STATUSES:
             # Unlike +=, this misses none if another thread counts at the same time.
             self._ended_by_minute_and_status.update(((minute_of(revision.at), revision.status),))
-            self._recently_ended_tasks.append((task.id, revision.at))
 
     def _ended_per_minute(self, now: datetime) -> tuple[Ended, ...]:
         """Return how many tasks ended in the last hour, by minute, and forget older ones."""
@@ -150,7 +143,6 @@ class Heartbeat:
             held_back=status.held_back,
             counters=dict(self.counters),
             ended=self._ended_per_minute(now),
-            recent=self._recent_end_time_by_batch(),
             attempts=self.vital_signs.recent_attempts(now),
             stalled_since=self.vital_signs.check_for_stall(
                 now, completed=self.counters["completed"], has_free_thread=status.has_free_thread
@@ -164,19 +156,6 @@ class Heartbeat:
                 claim.lease_lost |= bool(claim.limit)
         self._lease.expires_at = until
         self._has_lapsed = False
-
-    def _recent_end_time_by_batch(self) -> dict[str, int]:
-        return {
-            batch_id_of_task(task_id): int(at.timestamp())
-            for task_id, at in self._recently_ended_tasks.copy()
-        }
-
-    def save_recent_batches(self) -> None:
-        """Save the ids of recent batches, so that task lists find them after the worker stops."""
-        if recent := self._recent_end_time_by_batch():
-            self._ledger.workers.add_to_stopped_workers(
-                evolve(self._record, recent=recent), RECENT_TASKS_TO_LIST
-            )
 
     def read_control(self, now: float) -> None:
         """Read the control record, unless its copy is still fresh at `now`, in monotonic seconds.

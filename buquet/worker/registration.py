@@ -42,6 +42,7 @@ def first_record(queue: Queue, settings: Settings, registry: HandlerRegistry) ->
         heartbeat_at=now,
         lease_expires_at=now,
         version=VERSION,
+        keeps_journal=queue.ledger.journal is not None,
     )
 
 
@@ -133,22 +134,22 @@ class Registration(Forkable):
 
     def _count(self, commit: Commit) -> None:
         """Count the task changes in a commit that this worker has made."""
-        # Unlike +=, this misses none if another thread counts at the same time.
-        self._heartbeat.counters.update(
-            [each.event for _, each in commit.revisions if each.by == self._id]
-        )
         signs = self._heartbeat.vital_signs
         if commit.errors or signs.has_seen_failures:  # spares a healthy worker the time
             signs.note_attempts(commit, self._id)
+        own_events = []
         for task, revision in commit.revisions:
-            is_own = revision.by == self._id
+            if is_own := revision.by == self._id:
+                own_events.append(revision.event)
             if revision.status.is_final and (is_own or self._counts_for(revision.by)):
-                self._heartbeat.count_end(task, revision)
+                self._heartbeat.count_end(revision)
             is_postponed = task.available_at > commit.at and revision.event != "unblocked"
             if task.status is not TaskStatus.PENDING:
                 self.postponed.pop(task.id, None)
             elif self._keeps_postponed and is_postponed and is_own:
                 self.postponed[task.id] = task.available_at
+        # Unlike +=, this misses none if another thread counts at the same time.
+        self._heartbeat.counters.update(own_events)
 
     def _counts_for(self, author: str) -> bool:
         """Return whether this worker counts the tasks that another author has ended.

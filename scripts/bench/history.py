@@ -1,4 +1,7 @@
-"""How long lists and reports take on SQLite, among many finished tasks and a tenth as many."""
+"""What lists and reports take among many finished tasks, and among a tenth as many.
+
+That is CPU time on SQLite, and requests in a bucket.
+"""
 
 from __future__ import annotations
 
@@ -21,6 +24,7 @@ from buquet.store.sqlite import SqliteStore
 from buquet.testing import FakeClock
 from scripts.bench.figures import Beside, Figure, at_most, ratios
 from scripts.bench.settings import Settings, folder
+from tests.support.bucket import BucketView
 
 TASKS = 300_000
 TASKS_PER_DAY = 500
@@ -62,7 +66,7 @@ QUESTIONS: dict[str, Callable[[Queue], object]] = {
 
 
 def measure(settings: Settings) -> Iterator[Figure]:
-    """Ask each question of both files, in turns."""
+    """Ask each question of both files, in turns, and then of both buckets."""
     days = max(settings.sized(TASKS) // TASKS_PER_DAY // 10, 1)
     with (
         folder() as where,
@@ -71,7 +75,18 @@ def measure(settings: Settings) -> Iterator[Figure]:
     ):
         for name, ask in QUESTIONS.items():
             pairs = [(_cpu_ms(ask, few), _cpu_ms(ask, many)) for _ in range(settings.runs)]
-            yield _figure(name, days * TASKS_PER_DAY, pairs)
+            yield _figure(f"{name}: CPU time", "ms", days * TASKS_PER_DAY, pairs)
+    days = max(days // 3, 2)  # the bucket is in memory
+    young, old = filled_bucket(days), filled_bucket(10 * days)
+    for name, ask in QUESTIONS.items():
+        pairs = [(_requests(ask, young), _requests(ask, old))]
+        yield _figure(f"{name}, in a bucket", "requests", days * TASKS_PER_DAY, pairs)
+
+
+def _requests(ask: Callable[[Queue], object], bucket: MemoryStore) -> float:
+    view = BucketView(bucket)
+    ask(Queue(view))
+    return float(view.requests.total())
 
 
 def _cpu_ms(ask: Callable[[Queue], object], queue: Queue) -> float:
@@ -81,11 +96,10 @@ def _cpu_ms(ask: Callable[[Queue], object], queue: Queue) -> float:
     return 1000 * (process_time() - begun)
 
 
-def _figure(name: str, fewer: int, pairs: list[tuple[float, float]]) -> Figure:
-    measured = partial(Beside, who="buquet", version=version("buquet"), unit="ms")
+def _figure(what: str, unit: str, fewer: int, pairs: list[tuple[float, float]]) -> Figure:
+    measured = partial(Beside, who="buquet", version=version("buquet"), unit=unit)
     few = measured(how=f"among {fewer:,}", runs=tuple(pair[0] for pair in pairs))
     many = measured(how=f"among {10 * fewer:,}", runs=tuple(pair[1] for pair in pairs))
-    what = f"{name}: CPU time"
     return Figure(what=what, unit="x", runs=ratios(many, few), aim=at_most(2), beside=(few, many))
 
 
@@ -99,6 +113,24 @@ def filled(path: Path, days: int) -> Queue:
     queue = Queue(store)
     queue.submit("mail", {"user": 7}, delay=DAY)
     return queue
+
+
+def filled_bucket(days: int) -> MemoryStore:
+    """Return the same tasks as in `filled`, each with its record in the journal."""
+    clock = FakeClock()
+    day = _run_one_day(clock)
+    end = clock.now()
+    clock = FakeClock(end - (days + 1) * DAY)
+    view = BucketView(bucket := MemoryStore(clock))
+    for age in reversed(range(days)):
+        for body in day:
+            change = _moved_back(body, age, clock)
+            clock.advance(max((change.modified or end) - clock.now(), timedelta(0)))
+            bucket.commit(change)
+            entry = index.entry_of(codec.decode_batch(change.body, change.key))
+            view.entry_journal.record([entry.key])
+    Queue(bucket).submit("mail", {"user": 7}, delay=DAY)
+    return bucket
 
 
 def _run_one_day(clock: FakeClock) -> list[str]:

@@ -151,6 +151,7 @@ def test_forgetting_and_another_queue_take_no_more_puts(moto_store, monkeypatch,
         assert queue.get(task.id).status == "completed"
         return len(keys)
 
+    count_puts()  # a queue's first record also writes the journal's start
     assert count_puts() == count_puts(forget_input="ended", queue_name="bulk") > 0
 
 

@@ -38,8 +38,7 @@ def file(large: LargeQueue, tmp_path_factory: pytest.TempPathFactory) -> Iterato
 
 
 @pytest.fixture
-def bucket(large: LargeQueue, monkeypatch: pytest.MonkeyPatch) -> Queue:
-    monkeypatch.setattr(candidates, "SMALL_QUEUE_BATCHES", 1500)
+def bucket(large: LargeQueue) -> Queue:
     return Queue(FaultyStore(large.in_memory()))
 
 
@@ -90,31 +89,10 @@ def test_running_tasks_are_found_without_reading_pending_ones(
     assert len(bucket.store.calls) < 40
 
 
-def test_a_heartbeat_leads_to_recent_tasks_without_a_walk(bucket: Queue) -> None:
-    worker = Worker(bucket, check=False)
-    worker.task("mail")(lambda _: None)
-    task = bucket.submit("mail")
-    clock, found = bucket.store.clock, []
-
-    @worker.task("look")
-    def look_while_it_runs(_: object) -> None:
-        worker._run.heartbeat.beat()
-        bucket.store.calls.clear()
-        found.extend(each.id for each in bucket.list("completed", limit=1))
-        found.append(len(bucket.store.calls))
-
-    clock.advance(1)
-    bucket.submit("look", priority=-1)
-    worker.drain()
-
-    assert found == [task.id, 5]  # a page of keys, the list of workers, two records, the batch
-
-
 def test_a_list_that_is_read_to_its_end_has_each_task_once(
     tmp_path: Path, clock: FakeClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shrink_pages(monkeypatch)
-    monkeypatch.setattr(candidates, "SMALL_QUEUE_BATCHES", 150)
     monkeypatch.setattr(candidates, "RECENT_TASKS_TO_LIST", 12)
     large = LargeQueue.of(clock.now(), **{kind: 1 + size // 10 for kind, size in SIZES.items()})
     bucket = Queue(large.in_memory())

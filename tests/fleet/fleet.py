@@ -18,6 +18,7 @@ from buquet.client.submit import build, insert
 from buquet.core.keys import CONTROL, DOORBELL
 from buquet.store import Conflict, MemoryStore, Store
 from buquet.store.base import commit_in_steps
+from buquet.store.journal import JOURNAL, Journal
 from buquet.store.s3.store import PendingDeletes
 from tests.simulation.engine import Process, SimClock
 from tests.simulation.run import simulated
@@ -32,12 +33,16 @@ class Remote(Store):
     def __init__(self, fleet, process, latency, denied=()):
         self.fleet, self.latency, self.denied = fleet, latency, denied
         self.clock = SimClock(process)
-        self._drops = PendingDeletes(self.delete, self.clock)
+        keeps_journal = fleet.keeps_journal and not self.shares_commits
+        self.entry_journal = Journal(self) if keeps_journal else None
+        delete = self.entry_journal.record_and_delete if self.entry_journal else self.delete
+        self._drops = PendingDeletes(delete, self.clock)
 
     def _send(self, operation, *arguments, **options):
         self.fleet.calls[operation] += 1
         self.fleet.calls[f"doorbell {operation}"] += arguments[0] == DOORBELL
         self.fleet.calls[f"control {operation}"] += arguments[0] == CONTROL
+        self.fleet.calls["record"] += operation == "put" and arguments[0].startswith(JOURNAL)
         self._travel()
         self.fleet.on_request(self, operation, *arguments, **options)
         if arguments[0] == DOORBELL and operation in self.denied:
@@ -83,6 +88,9 @@ class Remote(Store):
 
 class Fleet:
     """A producer, any number of workers, and what they have done."""
+
+    keeps_journal = True
+    """Whether the stores of new processes do. Those of 0.6 don't."""
 
     def __init__(self, engine, seed):
         self.engine, self.chance, self.calls = engine, random.Random(seed), Counter()
@@ -215,7 +223,8 @@ def measure(workers, *, rate=0, seconds=60, takes=0.25, delay=0, backlog=0, batc
         if waits := sorted(fleet.waits[each] for each in ids or fleet.waits):
             found |= {"million": dollars / len(waits) * 1e6}
             found |= {
-                name: calls[name] / len(waits) for name in (*PRICES, "delete", "refused", "keys")
+                name: calls[name] / len(waits)
+                for name in (*PRICES, "delete", "refused", "keys", "record")
             }
             found |= {"p50": waits[len(waits) // 2], "p99": waits[int(len(waits) * 0.99)]}
             found |= {"least share": min(fleet.ran_on[each.name] for each in fleet.processes)}

@@ -1,12 +1,19 @@
-"""What fleets with default settings cost at AWS list prices, and how long tasks wait."""
+"""What fleets with default settings cost at AWS list prices, and how long tasks wait.
+
+The price of the journal's records has its own bounds, in test_journal.py.
+"""
 
 from datetime import timedelta
 
 import pytest
 
-from tests.fleet.fleet import measure
+from tests.fleet.fleet import PRICES, Fleet, measure
 
 LONG, HEAVY = pytest.mark.long, pytest.mark.heavy
+
+
+def without_records(found):
+    return found["million"] - found["record"] * PRICES["put"] * 1e6
 
 
 @pytest.mark.parametrize(
@@ -24,7 +31,7 @@ LONG, HEAVY = pytest.mark.long, pytest.mark.heavy
 def test_steady_traffic_costs_the_same_for_any_fleet(workers, rate, takes, seconds):
     found = measure(workers, rate=rate, takes=takes, seconds=seconds)
 
-    assert found["million"] <= (21 if (rate, takes) == (5, 0.25) else 23)
+    assert without_records(found) <= (21 if (rate, takes) == (5, 0.25) else 23)
     assert found["p50"] <= 0.6
     assert found["p99"] <= 3
     assert found["least share"] >= 0.25
@@ -38,7 +45,9 @@ def test_not_everybody_wakes_for_a_delayed_task():
 
 
 @LONG
-def test_a_trickle_for_a_small_fleet():
+def test_a_trickle_for_a_small_fleet(monkeypatch):
+    monkeypatch.setattr(Fleet, "keeps_journal", False)
+
     assert measure(4, rate=0.2, seconds=300)["month"] <= 32
 
 
@@ -46,7 +55,7 @@ def test_a_trickle_for_a_small_fleet():
 def test_workers_divide_a_backlog(workers, tasks):
     found = measure(workers, backlog=tasks, takes=1)
 
-    assert found["million"] <= 18
+    assert without_records(found) <= 18
     assert found["busy"] >= 0.75
 
 

@@ -5,7 +5,7 @@ from datetime import timedelta
 import pytest
 
 from buquet import Queue, RetryPolicy
-from tests.fleet.fleet import measure
+from tests.fleet.fleet import PRICES, measure
 from tests.fleet.test_order import CLAIM, POLL_MAX
 
 LONG = pytest.mark.long
@@ -47,7 +47,8 @@ def test_a_quiet_queue_is_prompt_and_cheap(workers, a_day, hours, most):
 
     assert found["p50"] <= 0.4
     assert found["p99"] <= 0.8
-    assert found["month"] <= most
+    records = 30 * a_day * found["record"] * PRICES["put"]  # test_journal.py bounds these
+    assert found["month"] - records <= most
 
 
 @pytest.mark.parametrize(

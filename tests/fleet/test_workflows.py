@@ -12,7 +12,9 @@ def count_writes(fleet):
     writes = Counter()
 
     def note(store, operation, key, *_, **__):
-        writes["put"] += operation == "put" and not key.startswith(("workers/", "locks/"))
+        writes["put"] += operation == "put" and not key.startswith(
+            ("workers/", "locks/", "journal/")
+        )
 
     fleet.on_request = note
     return writes

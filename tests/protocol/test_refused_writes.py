@@ -6,14 +6,12 @@ from collections.abc import Callable
 from datetime import timedelta
 
 import pytest
-from attrs import evolve
 
 from buquet import Contention, Queue, StoreUnavailable, StoreUnclear, Task
 from buquet.core.keys import BATCHES, WORKERS
 from buquet.ledger.lock import Lock
 from buquet.store import Conflict
 from buquet.testing.faults import Call, FaultyStore
-from buquet.worker.registration import first_record
 from tests.support.helpers import World, work
 
 WORDS = "An error occurred (InternalError): 500"
@@ -151,17 +149,6 @@ def test_a_lock_that_the_store_will_not_write_although_nobody_holds_it_is_an_err
 
     with pytest.raises(StoreUnclear, match=r"refused to write 'locks/sweep\.json'"):
         Lock(world.queue(store).ledger, "sweep").try_acquire(timedelta(minutes=1))
-
-
-def test_a_stopping_worker_saves_its_recent_batches_after_an_unclear_answer(world: World) -> None:
-    store = FaultyStore(world.store)
-    queue, worker = world.queue(store), world.worker()
-    record = evolve(first_record(queue, worker.settings, worker._registry), recent={"batch": 1})
-    store.fail_before(2, StoreUnclear(WORDS))  # as Ceph answers the loser of a race
-
-    queue.ledger.workers.add_to_stopped_workers(record, 10)
-
-    assert [each.recent for each in queue.ledger.workers.stopped()] == [{"batch": 1}]
 
 
 def test_a_lock_whose_answer_was_lost_is_held_all_the_same(world: World) -> None:

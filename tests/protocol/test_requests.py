@@ -17,6 +17,7 @@ import pytest
 
 from buquet import Queue, RetryPolicy, Sweeper, Worker, connect
 from buquet.cli.commands.live import _screen_lines
+from buquet.clock import EPOCH
 from buquet.core.commit import Commit
 from buquet.core.keys import DOORBELL
 from buquet.ledger import reader
@@ -50,6 +51,7 @@ class Meter:
         self.counted: Counter[str] = Counter()
         self.queue = Queue(server.store(on_request=self._count, clock=clock), doorbell=doorbell)
         self.queue.now()  # a process asks for the time once, before its first write
+        self.queue.ledger.journal.move_start(EPOCH)  # and for this, after its first record
 
     def _count(self, operation: str) -> None:
         self.counted[operation] += 1
@@ -210,7 +212,7 @@ def test_a_large_payload_takes_a_put_and_a_get_more(meter: Meter) -> None:
 
     with meter.counting() as counted:
         assert [each.id for each in meter.queue.list("pending")] == [task.id]
-    assert counted["get"] <= 2
+    assert counted["get"] == 3  # the object, for the order and again for the task, and the entry
 
 
 def test_a_unique_submit_takes_a_get_and_two_puts_and_a_get_when_it_is_there(meter: Meter) -> None:
@@ -236,8 +238,8 @@ def test_a_process_asks_for_the_time_once_before_its_first_write(moto: S3Server)
 
 WORKER_LIFE = {"put": 1, "get": 1, "list": 2, "delete": 1}
 """A heartbeat, what is paused, the polls that find all and nothing, and the record's end."""
-ON_STOPPING = 1
-"""The GET, and the PUT, with which `run` leaves word of its last tasks for lists."""
+RECORD = 1
+"""The PUT that precedes a bulk delete of entries."""
 
 
 def test_claiming_and_finishing_a_batch_of_one_takes_two_puts_and_a_get(meter: Meter) -> None:
@@ -247,7 +249,7 @@ def test_claiming_and_finishing_a_batch_of_one_takes_two_puts_and_a_get(meter: M
     with meter.counting() as counted:
         work(meter.worker())
 
-    assert counted["put"] - WORKER_LIFE["put"] == 2 * 20
+    assert counted["put"] - WORKER_LIFE["put"] == 2 * 20 + RECORD
     assert counted["get"] - WORKER_LIFE["get"] == 20
     assert counted["list"] <= 2
     assert counted["delete"] <= 1 + 20 / 10
@@ -267,7 +269,7 @@ def test_claiming_and_finishing_short_tasks_in_batches_takes_a_tenth_of_a_put(
     assert not list(live_meter.queue.list("pending"))
     assert counted["put"] <= 0.1 * total
     next_due_at = 1  # it takes a read of the control record, and a listing
-    assert counted["get"] - WORKER_LIFE["get"] - ON_STOPPING - next_due_at <= 0.01 * total
+    assert counted["get"] - WORKER_LIFE["get"] - next_due_at <= 0.01 * total
     assert counted["list"] - next_due_at < 0.01 * total
 
 
@@ -292,7 +294,7 @@ def test_expiring_on_the_way_takes_two_puts_and_a_get_a_batch(
             Sweeper(meter.queue).sweep_once()
 
     heartbeat = 1 if by == "worker" else 0
-    assert counted["put"] == 2 * batches + heartbeat
+    assert counted["put"] == 2 * batches + heartbeat + RECORD
     assert counted["get"] - 1 == batches  # one says what is paused, and whether to plan
     assert counted["list"] <= 2
     assert len(list(meter.queue.list("expired"))) == size * batches
@@ -319,7 +321,8 @@ def test_a_retry_takes_two_puts_and_a_claim_more(live_meter: Meter) -> None:
 
     assert len(attempts) == 2
     plain = 2
-    assert counted["put"] - WORKER_LIFE["put"] - ON_STOPPING == plain + 2 + 1
+    records = len(live_meter.queue.store.list("journal/"))  # a slow machine makes two
+    assert counted["put"] - WORKER_LIFE["put"] - records == plain + 2 + 1
 
 
 def test_the_submitter_of_a_task_reads_it_with_two_gets_until_it_has_begun(meter: Meter) -> None:
@@ -360,7 +363,7 @@ def test_cancelling_a_task_that_has_not_begun_takes_two_puts(meter: Meter) -> No
     with meter.counting() as counted:
         meter.queue.cancel(task.id)
 
-    assert counted == {"get": 2, "put": 2, "delete": 1}
+    assert counted == {"get": 2, "put": 2 + RECORD, "delete": 1}
 
 
 def test_looking_at_a_task_takes_one_get(meter: Meter) -> None:

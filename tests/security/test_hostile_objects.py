@@ -350,7 +350,7 @@ def test_no_reader_of_the_index_takes_the_doorbell_for_an_entry(
                 queue.stats(),
                 *([each.id for each in queue.list(status)] for status in (None, *TaskStatus)),
                 *(queue.inspector.batch_ids(start) for start in ("", "d", "~", task.id[:4])),
-                list(queue.inspector.unfinished_batches()),
+                queue.inspector.batch_changes(lambda: False).since(task.created_at),
                 queue.inspector.count_stale_entries(10),
                 world.sweeper(queue).sweep_once(full=True),
                 queue.prune(older_than=timedelta(days=1)),

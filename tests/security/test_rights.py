@@ -25,7 +25,7 @@ from buquet import (
     Worker,
 )
 from buquet.core.keys import DOORBELL, READY, EndedKey, new_batch_id
-from buquet.store import walk
+from buquet.store import journal, walk
 from buquet.store.s3 import S3Store
 from tests.docs.reading import ROOT, blocks
 from tests.security import guarded
@@ -108,6 +108,10 @@ def without_resource(policy: Policy, resource: str) -> Policy:
 
 NO_RING = {"Effect": "Deny", "Action": ["s3:PutObject"], "Resource": [BELL]}
 PRODUCER = DOCUMENTED["producer"]
+JOURNAL = f"arn:aws:s3:::{BUCKET}/prefix/{journal.JOURNAL}*"
+NO_JOURNAL = {"Effect": "Deny", "Action": ["s3:PutObject"], "Resource": [JOURNAL]}
+WORKER = DOCUMENTED["worker"]
+NARROW["worker-denied"] = WORKER | {"Statement": [*WORKER["Statement"], NO_JOURNAL]}
 RINGERS = {
     "producer-of-0.3": without_resource(PRODUCER, BELL),
     "producer-denied": PRODUCER | {"Statement": [*PRODUCER["Statement"], NO_RING]},
@@ -208,7 +212,7 @@ OUTCOMES: dict[str, list[TaskStatus]] = {
 
 @pytest.mark.parametrize("role", ROLES)
 def test_with_the_documented_policy_all_works_that_a_role_does(
-    role: str, queue_of: Callable[[str], Queue]
+    role: str, queue_of: Callable[[str], Queue], caplog: pytest.LogCaptureFixture
 ) -> None:
     root = queue_of(guarded.ROOT)
     root.submit("anything", LARGE)
@@ -216,6 +220,7 @@ def test_with_the_documented_policy_all_works_that_a_role_does(
     tasks = ACTS[role](queue_of(role))
 
     assert [root.get(task.id).status for task in tasks] == OUTCOMES[role]
+    assert "journal" not in caplog.text
 
 
 @pytest.mark.parametrize("name", LESS)
@@ -334,6 +339,18 @@ def test_a_producer_that_may_not_ring_submits_all_the_same_and_is_told_once(
     (warning,) = caplog.messages
     assert "doorbell" in warning
     assert "s3:PutObject" in warning
+
+
+def test_a_worker_that_may_not_write_the_journal_works_and_is_told_once(queue_of, caplog) -> None:
+    root = queue_of(guarded.ROOT)
+    root.submit("anything")
+
+    tasks = work(queue_of("worker-denied"))
+
+    assert [root.get(task.id).status for task in tasks] == OUTCOMES["worker"]
+    assert sum("journal" in message for message in caplog.messages) == 1
+    assert journal.read_start(root.store) > root.now()
+    root.store.delete([journal.START_KEY])
 
 
 def test_a_producer_can_write_over_a_task_whose_key_it_knows_until_it_begins(

@@ -87,6 +87,7 @@ def _parser() -> argparse.ArgumentParser:
         ("prompt", "quiet plans that check when tasks start and expire"),
         ("resume", "plans whose handlers report progress, and resume"),
         ("forget", "plans in which most tasks have forget_input"),
+        ("journal", "plans in which the journal's requests are slow, fail or are denied"),
     ):
         parser.add_argument(
             f"--{family}", action="store_const", dest="family", const=family, help=text

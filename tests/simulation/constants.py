@@ -38,6 +38,8 @@ CONSTANTS = {
     "cover": ["core.doorbell.MAX_COVER_SECONDS"],
     "deadlines": ["worker.scheduler.deadlines.MAX_TRACKED_ENTRIES"],
     "local control gap": ["worker.heartbeat.LOCAL_CONTROL_GAP_SECONDS"],
+    "delete delay": ["store.s3.store.ENTRY_DELETE_DELAY_SECONDS"],
+    "long delete delay": ["worker.claim.chores.MAX_ENTRY_DELETE_DELAY_SECONDS"],
     "cancel notes": ["core.records.MAX_CANCEL_NOTES"],
     "late at once": ["worker.scheduler.deadlines.MAX_LATE_BATCHES"],
 }
@@ -64,6 +66,7 @@ def shrunk(plan: Plan) -> Iterator[None]:
         "local control gap": control_gap(plan),
         "recheck": timedelta(seconds=plan.recheck),
         "large payload": plan.large,
+        **({} if plan.has_slow_journal else {"delete delay": 1, "long delete delay": 0}),
         **plan.constants,
     }
     with ExitStack() as stack:

@@ -14,11 +14,18 @@ from attrs import define, field
 
 from buquet.clock import StoreClock
 from buquet.core.keys import DOORBELL
-from buquet.errors import StoreError, StoreRefused, StoreUnavailable, StoreUnclear
+from buquet.errors import (
+    StoreAccessDenied,
+    StoreError,
+    StoreRefused,
+    StoreUnavailable,
+    StoreUnclear,
+)
 from buquet.ledger import control
 from buquet.store import Change, Conflict, Listed, Store, Stored
 from buquet.store.base import COMMIT_TIME_LIMIT, PAGE, commit_in_steps
 from buquet.store.check import PREFIX as CHECKS
+from buquet.store.journal import JOURNAL, START_KEY, Journal
 from buquet.store.s3.store import CLOCK_PROBE_KEY, PendingDeletes
 from buquet.testing import Crash
 from tests.simulation.engine import START, Fiber, Process, SimClock, current, sleep_until
@@ -56,7 +63,9 @@ class SimStore(Store):
     trace: Callable[[Process, str, str, str], None]
     shares_commits: bool = False
     denied: tuple[str, ...] = ()
-    """The operations that it may not use on the doorbell."""
+    """The operations that it may not use on the doorbell; and `journal`, if it may not use that."""
+    has_slow_journal: bool = False
+    entry_journal: Journal | None = field(init=False)
     calls: int = 0
     """Without those for the doorbell."""
     doorbell_calls: int = 0
@@ -81,11 +90,14 @@ class SimStore(Store):
     def __attrs_post_init__(self) -> None:
         self.clock = SimClock(self.process)
         self._store_clock = StoreClock(self.clock)
-        self._drops = PendingDeletes(self.delete, self.clock)
+        self.entry_journal = Journal(self)
+        self._drops = PendingDeletes(self.entry_journal.record_and_delete, self.clock)
 
     def get(self, key: str, *, unless: str | None = None) -> Stored | None:
         if key == DOORBELL:
             return self._call_doorbell("get", b"")
+        if key == START_KEY:
+            return self._call("get", key, partial(self.server.get, key))
         self.gets += key not in (CLOCK_PROBE_KEY, control.KEY)
         self.last_look_at = key
         try:
@@ -187,6 +199,8 @@ class SimStore(Store):
     def _call(self, op: str, key: str, act: Callable[[], T], *, is_write: bool = False) -> T:
         if self.process.is_dead:
             raise Crash
+        if key.startswith((JOURNAL, START_KEY)):
+            return self._call_journal(op, key, Call(act, is_write))
         self.calls += 1
         among = f"{op} {key.partition('/')[0]}"
         self._alike[among] += 1
@@ -199,6 +213,20 @@ class SimStore(Store):
         if fate is not None:
             self._disturb(fate)
         return self._send(Call(act, is_write), fate, *self._latency(self.calls))
+
+    def _call_journal(self, op: str, key: str, call: Call) -> Any:
+        """Make a request for the journal or its start. It shifts no other call's number."""
+        among = f"{op} journal"
+        self._alike[among] += 1
+        fate = self.fates.get((among, self._alike[among]))
+        self.trace(self.process, op, key, f"{fate.kind} {fate.seconds:g} s" if fate else "")
+        if "journal" in self.denied and key != START_KEY:
+            raise StoreAccessDenied("the journal is denied")
+        if not self.has_slow_journal:
+            return call.act()
+        if fate is not None:
+            self._disturb(fate)
+        return self._send(call, fate, *self._latency(1000 + self._alike[among]))
 
     def _disturb(self, fate: Fate) -> None:
         self.has_had_trouble = True
@@ -296,6 +324,10 @@ class SimStore(Store):
 @define(eq=False)
 class LocalStore(SimStore):
     """A store like SQLite: quick, with atomic commits, an exact clock and a revision to watch."""
+
+    def __attrs_post_init__(self) -> None:
+        super().__attrs_post_init__()
+        self.entry_journal = None
 
     def commit(self, change: Change) -> str | Conflict:
         def act() -> str | Conflict:

@@ -145,7 +145,7 @@ class Actor:
     """When it is killed; None if never."""
     doorbell: bool = True
     denied: tuple[str, ...] = ()
-    """Which of `get` and `put` the store refuses it for the doorbell."""
+    """Which of `get` and `put` the store refuses it for the doorbell; and `journal`."""
     reads_pauses: float | None = None
     """When another thread in a worker's process asks what is paused; None if never."""
     resumes: bool = False
@@ -193,6 +193,8 @@ class Plan:
     store: str = ""
     """`s3` or `sqlite`. By default S3, whose commits are shared with every other seed."""
     checks_progress: bool = False
+    has_slow_journal: bool = False
+    """Whether the journal's requests take time. Otherwise they shift no other event of a run."""
 
     @property
     def workers(self) -> list[Actor]:

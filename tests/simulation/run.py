@@ -18,6 +18,7 @@ from buquet import Task, TaskStatus
 from buquet.core import index, keys, transitions
 from buquet.core.keys import READY
 from buquet.ledger.worker_records import WorkerRecords
+from buquet.store.journal import JOURNAL
 from buquet.sweeper import Sweeper
 from buquet.worker.execute.watchdog import TimedAttempt
 from buquet.worker.scheduler import table
@@ -25,6 +26,7 @@ from tests.simulation import (
     doorbell_plans,
     feature_plans,
     forgetting,
+    journaling,
     progress_plans,
     prompt_plans,
     resuming,
@@ -62,6 +64,7 @@ FAMILIES = {
     "prompt": prompt_plans.make,
     "resume": resuming.make,
     "forget": forgetting.make,
+    "journal": journaling.make,
 }
 
 THREADED = (
@@ -205,6 +208,8 @@ class _World:
             self.dependencies,
             resuming.ResumeRules(self.server, self.plan),
         ]
+        if self.plan.store != "sqlite":
+            self.server.rules.append(journaling.JournalRules(self.server))
         self.progress = ProgressRules(self.server, self.plan)
 
     @contextmanager
@@ -280,6 +285,7 @@ class _World:
         shares_commits = kind is LocalStore if self.plan.store else self.plan.seed % 2 == 1
         store = kind(process, self.server, self.plan.seed, fates, self._note, shares_commits)
         store.denied = actor.denied
+        store.has_slow_journal = self.plan.has_slow_journal
         part = Part(
             actor,
             process,
@@ -451,6 +457,8 @@ class _World:
         for prefix in (keys.BATCHES, keys.READY, keys.ENDED, keys.PAYLOADS, keys.LIMITS):
             if left := self.server.keys_under(prefix):
                 raise Violation(f"index: {left[0]} was not pruned, and stays for ever")
+        if left := self.server.keys_under(JOURNAL):
+            raise Violation(f"index: {left[0]} is older than the prune's age, and stays")
 
     def _check_deadlines(self) -> None:
         now = self.engine.now()

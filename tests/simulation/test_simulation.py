@@ -64,6 +64,17 @@ def test_inputs_are_forgotten_however_their_tasks_end() -> None:
     assert seen.keys() >= {f"forgotten as {end}" for end in ends}
 
 
+@pytest.mark.long
+def test_no_entry_is_deleted_without_its_record() -> None:
+    seen: Counter[str] = Counter()
+    for seed in range(60):
+        outcome = run_seed(seed, "journal")
+        assert outcome.violation is None, f"python -m tests.simulation --journal --first {seed}"
+        seen += outcome.counts
+
+    assert seen.keys() >= {"records", "pruned records", "deletes before the start"}
+
+
 @pytest.mark.parametrize("seeds", [range(6), *long_chunks(6, 120, 64)], ids=str)
 def test_tasks_start_when_they_can_and_by_priority(seeds: range) -> None:
     seen: Counter[str] = Counter()

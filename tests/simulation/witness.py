@@ -118,6 +118,12 @@ class Rules:
     def see_heartbeat(self, record: WorkerRecord) -> None:
         """A worker is alive, so this is the time to look for what it should have done."""
 
+    def see_write(self, key: str, body: bytes) -> None:
+        """Any object was written, and the witness has found nothing wrong with it."""
+
+    def see_deleted_keys(self, gone: Collection[str]) -> None:
+        """Any objects were deleted."""
+
     def see_pauses(self, old: Mapping[str, float], new: Mapping[str, float]) -> None:
         """The control record was written. Each pause has its end, as in `Witness.pause_ends`."""
 
@@ -204,6 +210,8 @@ class Witness(MemoryStore):
         if isinstance(answer, str):
             self.writes += 1
             self._see_write(key, body)
+            for rules in self.rules:
+                rules.see_write(key, body)
         return answer
 
     def delete(self, keys_: Iterable[str]) -> None:
@@ -222,6 +230,8 @@ class Witness(MemoryStore):
                 self._see_limit(key)
             if key == keys.worker_key(self.caller):
                 self._signs[self.caller].append(Sign(self.now(), None))
+        for rules in self.rules:
+            rules.see_deleted_keys(gone)
 
     def see_doorbell_fate(self, fate: Fate) -> None:
         """Take note of a request for the doorbell that will go wrong."""

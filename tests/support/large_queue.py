@@ -8,14 +8,12 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing
 from datetime import datetime, timedelta
 from functools import cached_property, partial
-from itertools import chain
 from pathlib import Path
 from sqlite3 import connect
 
 from attrs import define, field
 
 from buquet import Queue, RetryPolicy, Task, WorkerRecord
-from buquet.client.query.candidates import RECENT_TASKS_TO_LIST
 from buquet.client.submit import build
 from buquet.clock import EPOCH
 from buquet.core import codec, index, keys, transitions
@@ -97,12 +95,6 @@ class LargeQueue:
 
     def heartbeat(self) -> WorkerRecord:
         """Return the record of the worker that has done all this."""
-        changed = {key: int(at.timestamp()) for key, at, _ in self.objects}
-        ended = (
-            self.ids[kind][:RECENT_TASKS_TO_LIST] for kind in ("completed", "failed", "expired")
-        )
-        batch_ids = map(keys.batch_id_of_task, chain(*ended))
-        times = sorted((changed[keys.batch_key(each)], each) for each in batch_ids)
         return WorkerRecord(
             id=WORKER,
             host="web-1",
@@ -114,7 +106,6 @@ class LargeQueue:
             lease_expires_at=self.now + DAY,
             running=tuple(self.ids["running"]),
             names=dict.fromkeys(self.ids["running"], "django:default"),
-            recent={each: at for at, each in times[-RECENT_TASKS_TO_LIST:]},
         )
 
     def in_memory(self) -> MemoryStore:

@@ -10,6 +10,7 @@ from attrs import frozen
 
 from buquet.core import keys
 from buquet.core.payload import MAX_PAYLOAD_BYTES
+from buquet.store.journal import JOURNAL
 from buquet.store.s3.store import CLOCK_PROBE_KEY
 
 Rule = dict[str, Any]
@@ -22,7 +23,7 @@ under one of them must do so under all, at the same age."""
 NEVER_EXPIRE_PREFIXES = (keys.SCHEDULES, keys.CONTROL, CLOCK_PROBE_KEY)
 """The keys that must never expire."""
 
-PREFIXES_WITH_DELETES = (keys.READY, *FINISHED_TASK_PREFIXES)
+PREFIXES_WITH_DELETES = (keys.READY, *FINISHED_TASK_PREFIXES, JOURNAL)
 PREFIXES_WITH_WRITES = (*PREFIXES_WITH_DELETES, keys.WORKERS, keys.SCHEDULES, keys.LIMITS, "locks/")
 
 LARGEST_OBJECT_BYTES = MAX_PAYLOAD_BYTES
@@ -66,6 +67,8 @@ class LifecycleRules:
                 f"A rule deletes objects under {first} and leaves those under {longer}, which "
                 "belong to the same tasks. Put the same rule on all three, or use buquet prune."
             )
+        elif ages[first] < math.inf and self._expiry_days(JOURNAL) == math.inf:
+            yield f"A rule deletes finished tasks, but {JOURNAL} grows for ever. Put it there too."
 
     def versioning_warnings(self, versioning: str) -> Iterator[str]:
         """Yield a warning each if old object versions or S3 delete markers pile up."""

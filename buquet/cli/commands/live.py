@@ -7,7 +7,7 @@ import textwrap
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import datetime, timedelta
-from itertools import chain, islice
+from itertools import islice
 
 import typer
 from attrs import define, evolve, field
@@ -28,14 +28,13 @@ from buquet.client.query.selection import QueueFilter, Selection
 from buquet.client.query.stats import ended_per_minute, possible_task_types, total_late
 from buquet.client.queue import Queue
 from buquet.clock import Clock, SystemClock
-from buquet.core import keys, texts
+from buquet.core import texts
 from buquet.core.model import Revision, Task
 from buquet.core.records import WorkerRecord
 from buquet.core.times import fields_as_json
 from buquet.process import stdout
 from buquet.process.exits import DONE
 from buquet.process.stopping import stop_on_signal
-from buquet.store import walk
 from buquet.store.location import url_of
 from buquet.system import reading_keys
 
@@ -94,10 +93,11 @@ class ChangeFeed:
 
     def __iter__(self) -> Iterator[tuple[Task, Revision]]:
         """Yield each change once, until the process is told to stop."""
+        changes = self.queue.inspector.batch_changes(self.budget.pause)
         earliest = self.since
         while True:
             begun = self.queue.now()
-            batch_ids = iter(self._changed_batches(earliest - POLL_OVERLAP))
+            batch_ids = iter(changes.since(earliest - POLL_OVERLAP))
             while some := list(islice(batch_ids, BATCHES_PER_OUTPUT_CHUNK)):
                 tasks = (task for batch_id in some for task in self._read_tasks(batch_id))
                 new = [(task, each) for task in tasks for each in self._new_revisions(task)]
@@ -108,18 +108,6 @@ class ChangeFeed:
                 self.since = earliest
             if self.budget.pause(POLL_SECONDS):
                 return
-
-    def _changed_batches(self, earliest: datetime) -> list[str]:
-        """Return the ids of the batches that have changed since a time, oldest first."""
-        found: dict[str, datetime] = {}
-        listing = walk(self.queue.store, keys.BATCHES)
-        objects = ((keys.batch_id_of(each.key), each.modified) for each in listing)
-        for batch_id, modified in chain(self.queue.inspector.unfinished_batches(), objects):
-            if batch_id and modified >= earliest:
-                found[batch_id] = modified
-            if self.budget.pause():
-                return []
-        return sorted(found, key=found.__getitem__)
 
     def _read_tasks(self, batch_id: str) -> tuple[Task, ...]:
         if self.budget.pause():

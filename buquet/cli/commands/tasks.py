@@ -23,7 +23,6 @@ from buquet.cli.session import Session
 from buquet.client.query.inspector import expand_batch_prefix_to_task_id
 from buquet.client.query.listing import (
     CACHED_BATCHES,
-    HEARTBEAT_LAG_NOTICE,
     MAX_FIRST_PAGE_REQUESTS,
 )
 from buquet.client.query.stats import LateCount
@@ -283,8 +282,6 @@ def list_tasks(
             fill = queue.inspector.with_payloads
             found = (fill(task) if task.forget_input else task for task in search)
         number = lists.show_list(islice(found, most), queue.now(), layout, names)
-        if search.is_from_heartbeats and number == most:
-            show.note(HEARTBEAT_LAG_NOTICE)
         if selector.limit is None and number == most and next(found, None) is not None:
             show.note(f"Showing only the first {number}. Use --limit N or --all to see more.")
         elif search.is_truncated:

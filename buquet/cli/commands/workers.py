@@ -55,7 +55,7 @@ def _as_json(record: WorkerRecord, now: datetime) -> dict[str, Any]:
     if record.is_lapsed_at(now):
         last = record.running
         record = evolve(record, running=(), names={}, progress={})
-    return fields_as_json(record, "recent", "attempts") | {
+    return fields_as_json(record, "recent", "attempts", "keeps_journal") | {
         "state": _healthy_or_lapsed(record, now),
         "last_running": last,
     }

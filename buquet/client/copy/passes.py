@@ -64,6 +64,8 @@ def copy_queue(
         return _rehearse(source, target, last, on_progress)
 
     check_store(target.store)
+    if target.journal:  # copied batches get no records
+        target.journal.move_start(target.latest())
     last = _read_last_copy(source, target)
     copy = _Pass(source, target, last, follows_dependencies=True)
     if copy.record.versions != last.versions:
@@ -164,6 +166,8 @@ class _Pass:
 
 class _DiscardingStore(StoreProxy):
     """Reads a store, and only pretends to write to it."""
+
+    entry_journal = None
 
     def put(self, *_: Any, **__: Any) -> str:
         return "discarded"

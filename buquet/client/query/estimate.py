@@ -31,6 +31,7 @@ def estimate_list(ledger: Ledger, wanted: Selection) -> tuple[int, dict[str, int
         last = keys.batch_id_of(page[-1].key) if len(page) == PAGE else None
         pages = 16**8 / (int(last[:8], 16) + 1) if last else 1
         objects = round(pages * sum(1 for _ in candidates_of(page, wanted)))
-        listed += round(pages * len(page))
+        # The journal has at most a record for each batch.
+        listed += objects if ledger.journal and wanted.since else round(pages * len(page))
     # A batch that exists only in its first entry takes two reads.
     return unfinished + objects, {"get": 2 * unfinished + objects, "list": listed // PAGE + 1}

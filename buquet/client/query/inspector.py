@@ -16,6 +16,7 @@ from attrs import evolve
 
 from buquet.client.query import counting, listing
 from buquet.client.query.arguments import HandlerLookup
+from buquet.client.query.changes import BatchChanges
 from buquet.client.query.estimate import estimate_list
 from buquet.client.query.read_ahead import read_each, reading_threads
 from buquet.client.query.selection import Filters, QueueFilter, Selection
@@ -121,9 +122,9 @@ class Inspector:
         """Read a batch; None if there is none, or if it can't be read, which is logged."""
         return listing.read_batch(self._ledger, batch_id)
 
-    def unfinished_batches(self) -> Iterator[tuple[str, datetime]]:
-        """Iterate over the index, yielding each entry's batch id and time of writing."""
-        return ((each.entry.batch_id, each.modified) for each in self._ledger.entries())
+    def batch_changes(self, pause: Callable[[], bool]) -> BatchChanges:
+        """Return a poller of changed batches. `pause` paces it, and returns True to end a poll."""
+        return BatchChanges(self._ledger, pause)
 
     def batch_ids(self, start: str) -> set[str]:
         """Return batch ids that begin with `start`: all unfinished ones, and up to two others."""

@@ -10,15 +10,18 @@ from collections.abc import Callable, Iterable, Iterator
 from datetime import datetime, timedelta
 from functools import lru_cache
 from itertools import chain, groupby, islice, repeat
-from operator import attrgetter, itemgetter
+from operator import itemgetter
 from typing import cast
 
-from attrs import define, evolve, field
+from attrs import evolve
 
 from buquet.client.query import sql
-from buquet.client.query.candidates import CandidateBatch, ListedCandidates
+from buquet.client.query.candidates import CandidateBatch, KeyLister
+from buquet.client.query.listed import ListedCandidates
 from buquet.client.query.read_ahead import ReadAhead, read_each, reading_threads
+from buquet.client.query.recent import read_object
 from buquet.client.query.selection import Selection
+from buquet.client.query.sort_buffer import SortBuffer
 from buquet.clock import EPOCH
 from buquet.core import keys
 from buquet.core.index import ABANDONED_ENTRY_AGE, INDEXED_STATUSES
@@ -34,7 +37,8 @@ from buquet.store.base import PAGE, SqlStore, StoreProxy
 logger = logging.getLogger("buquet.client.query.ended")  # users filter by this name
 
 MAX_SORTED_BATCHES = 50
-"""The most batches that are read and sorted before the next task is yielded, except by SQL."""
+"""The most batches that are read and sorted before the next task is yielded, without SQL or a
+journal."""
 
 TASKS_PER_ROUND = (1, 50, 150, 1000, 10_000)
 """How many tasks a list on SQLite puts in order before it reads them. The last number repeats.
@@ -47,16 +51,13 @@ CACHED_BATCHES = 64
 
 MAX_FIRST_PAGE_REQUESTS = 140
 """How many store requests the command line or dashboard may make for the first page of a task list,
-or for a quick count. Reads of workers' records are extra."""
+or for a quick count. Reads of workers' records and of the batches that they are busy with are
+extra."""
 
 READ_SHARE_OF_BUDGET = 0.38
 """The fraction of a search's allowed requests that is reserved for reading batches rather than
 listing keys. It is doubled when pending tasks are wanted, since a batch that exists only in its
 first entry takes two reads."""
-
-HEARTBEAT_LAG_NOTICE = (
-    "Tasks that ended since their worker's last heartbeat are not at the top yet."
-)
 
 
 class BudgetExhausted(Exception):
@@ -104,14 +105,13 @@ class Search:
         advance: Callable[[int], object] = lambda _: None,
     ) -> None:
         self._wanted = wanted
-        self._workers = ledger.workers
+        self._unmetered = ledger
         self._most = math.inf if isinstance(ledger.store, SqlStore) else most_requests
         self._meter = MeteredStore(ledger.store, self._most)
         self._ledger = ledger if math.isinf(self._most) else Ledger(cast(Store, self._meter))
-        threads = reading_threads(ledger.store)
-        self._ahead = ReadAhead(threads, lambda: self._most - self._meter.spent, advance)
+        self._ahead = self._new_read_ahead(advance)
         self._advance = advance
-        self._listed: ListedCandidates | None = None
+        self._lister: KeyLister | None = None
         self._is_exhausted = False
         self.examined = 0
         """How many tasks have been read so far."""
@@ -119,12 +119,7 @@ class Search:
     @property
     def is_truncated(self) -> bool:
         """Whether tasks may be missing because the request budget ran out."""
-        return self._is_exhausted or (self._listed is not None and self._listed.is_partial)
-
-    @property
-    def is_from_heartbeats(self) -> bool:
-        """Whether the newest tasks were found through workers' heartbeats, which may be stale."""
-        return self._listed is not None and self._listed.is_from_heartbeats
+        return self._is_exhausted or (self._lister is not None and self._lister.is_partial)
 
     def __iter__(self) -> Iterator[Task]:
         """Iterate over the matching tasks, up to the selection's limit.
@@ -168,22 +163,19 @@ class Search:
 
         A task is held back until no unread batch can have a newer one.
         """
-
-        def read(candidate: CandidateBatch) -> Batch | None:
-            return read_batch(self._ledger, candidate.batch_id, candidate.entry)
-
         store = self._ledger.store
         if isinstance(store, SqlStore):
             tasks = self._read_in_order(sql.candidate_tasks(store, wanted))
             yield from self._matching(tasks, wanted)
             return
-        held = _SortBuffer()
-        self._listed = ListedCandidates(store, wanted, self._workers, self._pages_left)
+        held = SortBuffer(math.inf if self._ledger.journal else MAX_SORTED_BATCHES)
+        self._lister = KeyLister(store, wanted, self._pages_left)
+        listed = ListedCandidates(self._unmetered, self._lister, self._new_read_ahead)
         precision = timedelta(seconds=1)
         try:
-            for candidates in self._rounds(self._listed):
+            for candidates in self._rounds(listed):
                 yield from held.release(after=candidates[0].modified - precision)
-                batches = self._ahead.read(read, candidates)
+                batches = self._ahead.read(self._read, candidates)
                 for candidate, batch in zip(candidates, batches, strict=True):
                     if batch:
                         held.add(self._matching(batch.tasks, wanted))
@@ -191,6 +183,13 @@ class Search:
         except BudgetExhausted:
             self._is_exhausted = True
         yield from held.release(after=None)
+
+    def _read(self, candidate: CandidateBatch) -> Batch | None:
+        if candidate.batch:
+            return candidate.batch
+        if candidate.needs_object:
+            return read_object(self._ledger, candidate.batch_id)
+        return read_batch(self._ledger, candidate.batch_id, candidate.entry)
 
     def _read_in_order(self, candidates: Iterator[sql.CandidateTask]) -> Iterator[Task]:
         """Yield the tasks of candidates that are in order, reading a batch once in a round."""
@@ -227,6 +226,10 @@ class Search:
             while candidates := list(islice(unread, self._ahead.size)):
                 yield candidates
 
+    def _new_read_ahead(self, advance: Callable[[int], object] = lambda _: None) -> ReadAhead:
+        threads = reading_threads(self._unmetered.store)
+        return ReadAhead(threads, lambda: self._most - self._meter.spent, advance)
+
     def _pages_left(self) -> float:
         reads = 2 if TaskStatus.PENDING in self._wanted.statuses else 1
         return self._most * (1 - reads * READ_SHARE_OF_BUDGET) - self._meter.spent
@@ -239,32 +242,6 @@ class Search:
                     yield task
             except SINGLE_BATCH_ERRORS as error:  # a filter on the input may have to read it
                 self._ledger.log_skipped(task.batch_id, error)
-
-
-@define(eq=False)
-class _SortBuffer:
-    """Holds the tasks that have been read until they can be yielded in order."""
-
-    _batches: list[list[Task]] = field(factory=list)
-
-    def add(self, tasks: Iterable[Task]) -> None:
-        if found := sorted(tasks, key=attrgetter("updated_at")):
-            self._batches.append(found)
-
-    def release(self, after: datetime | None) -> Iterator[Task]:
-        """Remove and yield the held tasks that changed after `after` (None: all), newest first.
-
-        Older tasks are yielded too while too many batches are held. That happens in a copied store,
-        where every object's modification time is later than all of its tasks' times.
-        """
-        while self._batches:
-            newest = max(self._batches, key=lambda tasks: tasks[-1].updated_at)
-            has_room = len(self._batches) <= MAX_SORTED_BATCHES
-            if after and newest[-1].updated_at <= after and has_room:
-                return
-            yield newest.pop()
-            if not newest:
-                self._batches.remove(newest)
 
 
 def read_batch(ledger: Ledger, batch_id: str, entry: Entry | None = None) -> Batch | None:

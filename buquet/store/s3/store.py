@@ -33,15 +33,16 @@ from buquet.store.base import (
     Stored,
     commit_in_steps,
 )
+from buquet.store.journal import Journal
 from buquet.store.patience import RetryTimer, is_in_operation
 from buquet.store.s3.client import S3Client, content_md5
 from buquet.store.s3.errors import ErrorKind, classify, message_of, retry_after, to_store_error
 
 logger = logging.getLogger(__name__)
 
-ENTRY_DELETE_DELAY_SECONDS = 1.0
+ENTRY_DELETE_DELAY_SECONDS = 5.0
 """How long the deletion of an outdated index entry is delayed, so that one request can delete
-many."""
+many. A worker mostly flushes sooner."""
 
 MAX_THREADS = 1008
 """The default size of the connection pool: one for each thread that a worker may have, and some for
@@ -71,8 +72,8 @@ class S3Store(Store, Forkable):
     """Objects in a bucket, all under an optional prefix.
 
     Credentials, region, endpoint and proxies come from boto3's own chain, unless they are given
-    here. Index entries that commits drop are deleted in bulk, by a commit or listing a second
-    or so later; `flush` does it at once.
+    here. Index entries that commits drop are deleted in bulk, by a commit or listing some
+    seconds later; `flush` does it at once.
 
     Args:
         bucket: the name of the bucket.
@@ -131,13 +132,14 @@ class S3Store(Store, Forkable):
             threads=threads,
             give_up_after=self.give_up_after,
         )
+        self.entry_journal = Journal(self)
         self._init_process_state()
         watch_forks(self)
 
     def _init_process_state(self) -> None:
         """Create what a forked child must not share: the client, locks and pending deletes."""
         self._client = self._new_client()
-        self._pending_deletes = PendingDeletes(self.delete, self.clock)
+        self._pending_deletes = PendingDeletes(self.entry_journal.record_and_delete, self.clock)
         self._sync_error: StoreError | None = None
         self._unresolved_jump: float | None = None
 
@@ -185,7 +187,7 @@ class S3Store(Store, Forkable):
     def commit(self, change: Change) -> str | Conflict:
         """Write the new entries, and put the object if its condition holds.
 
-        The old entries are deleted a little later, in bulk.
+        The old entries are recorded in the journal and deleted a little later, in bulk.
         """
         context = copy_context()
         context.run(_is_committing.set, True)

@@ -7,6 +7,8 @@ from contextlib import suppress
 
 from attrs import define, field
 
+from buquet.core import timing
+from buquet.core.commit import Commit
 from buquet.errors import BuquetError
 from buquet.ledger.reader import Loaded
 from buquet.worker.claim.claimed_batch import ClaimContext
@@ -20,6 +22,10 @@ short, because other workers still list and read them meanwhile."""
 
 SOLO_ENTRY_DELETE_DELAY_SECONDS = 1.0
 """How long a worker without peers collects the entries of finished batches before deleting them."""
+
+MAX_ENTRY_DELETE_DELAY_SECONDS = 5.0
+"""The entry of a long task waits for half of the task's run time, up to this. Long tasks end far
+apart, so each would otherwise pay for a record of its own in the journal."""
 
 FINAL_CHORES_SECONDS = 2.0
 """For how long a stopping worker keeps starting chores. If any are left, a sweep checks the
@@ -61,9 +67,11 @@ class Chores:
             raise write.error
         return write.has_begun
 
-    def schedule_deletes(self, *, has_peers: bool) -> None:
-        """Have the poll loop soon delete the index entries that commits have made obsolete."""
+    def schedule_deletes(self, commit: Commit, *, has_peers: bool) -> None:
+        """Have the poll loop soon delete the index entries that a commit has made obsolete."""
         seconds = ENTRY_DELETE_DELAY_SECONDS if has_peers else SOLO_ENTRY_DELETE_DELAY_SECONDS
+        if ran := next((timing.ran(task, commit.at) for task, _ in commit.revisions), None):
+            seconds = max(seconds, min(ran.total_seconds() / 2, MAX_ENTRY_DELETE_DELAY_SECONDS))
         self.delete_entries_at = min(
             self.delete_entries_at, self._context.ledger.store.clock.monotonic() + seconds
         )

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from functools import partial
 
 from attrs import frozen
 
 from buquet.client.queue import Queue
 from buquet.clock import Event
-from buquet.errors import StoreError
 from buquet.events import metrics
 from buquet.events.hooks import HookCall
 from buquet.worker.claim.claims import Claims
@@ -137,6 +136,3 @@ class Stopper:
         self._pool.watchdog.stop()
         self._threads.join(Group.GUARDS, at_least=MIN_STOP_STEP_SECONDS)
         metrics.observe_claims(self._settings.id, ())
-        with suppress(StoreError):  # the list is only a hint
-            if not self._queue.ledger.store.shares_commits:
-                self._heartbeat.save_recent_batches()

@@ -11,7 +11,7 @@ from botocore.exceptions import ConnectionClosedError, ReadTimeoutError
 from rich.cells import cell_len
 from rich.filesize import decimal
 
-from buquet import Queue, Registry, connect
+from buquet import Progress, Queue, Registry, connect
 from buquet.cli.commands.doctor import examine_queue
 from buquet.cli.commands.store_checks import (
     Level,
@@ -242,7 +242,7 @@ def said(found, check):
     return "\n".join(f"{each.level} {each.text}" for each in found if each.check == check)
 
 
-ENDED_ONES = [on(folder, DAYS) for folder in ("tasks/", "payloads/", "ended/")]
+ENDED_ONES = [on(folder, DAYS) for folder in ("tasks/", "payloads/", "ended/", "journal/")]
 KEEPS_FIVE = VERSIONS.replace(
     "</NoncurrentDays>", "</NoncurrentDays><NewerNoncurrentVersions>5</NewerNoncurrentVersions>"
 )
@@ -266,6 +266,7 @@ ONLY_LARGE = "<Filter><ObjectSizeGreaterThan>1000</ObjectSizeGreaterThan></Filte
         (ENDED_ONES, "lifecycle", "ok"),
         (ENDED_ONES[:1], "lifecycle", "warn .*payloads/, ended/"),
         (ENDED_ONES[:2], "lifecycle", "warn .*ended/"),
+        (ENDED_ONES[:3], "lifecycle", "warn .*journal/"),
         (ENDED_ONES[1:], "lifecycle", "warn .*tasks/"),
         ([*ENDED_ONES, on("payloads/", DAYS.replace("7", "1"))], "lifecycle", "warn .*same"),
         ([on("schedules/", DAYS)], "lifecycle", "warn .*schedules/"),
@@ -413,6 +414,8 @@ def test_taken_threads_are_no_warning_unless_a_task_could_use_one(cli, queue, ex
         (["xxxxx"], 14, "5 of the last 5"),
         (["xxxxx"], 16, None),
         (["xxxx"], 0, None),
+        (["x" * 30 + "." * 9], 0, "30 of the last 39"),
+        (["x" * 30 + "." * 10], 0, None),
         (["x...." * 10], 0, None),
         (["x" * 14 + "." * 36], 0, None),
     ],
@@ -435,6 +438,17 @@ def test_a_type_is_named_if_many_of_its_last_attempts_have_failed(
     if told:
         assert f"{told} attempts of email have failed" in result.stdout
         assert cli(*re.search(r"run buquet (.*?)\. If", result.stdout)[1].split()).exit_code == 0
+
+
+@pytest.mark.parametrize(
+    ("reporting", "age", "level"), [(8, 5, "ok"), (7, 5, "warn"), (8, 90, "warn")]
+)
+def test_long_tasks_that_report_progress_are_not_taken_to_hang(cli, queue, reporting, age, level):
+    queue.submit("email")
+    report = Progress(0.5, "", queue.now() - timedelta(seconds=age))
+    stall(queue, 3600, progress={f"{TASK[:-1]}{number}": report for number in range(reporting)})
+
+    assert levels(cli("doctor"))["threads"] == level
 
 
 def test_without_a_worker_nothing_is_said_about_outcomes_or_threads(cli, queue):

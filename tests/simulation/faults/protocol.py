@@ -620,11 +620,9 @@ def _(first_entry_key, batch):
     return first_entry_key(_without(FLAT_KEYS, batch))
 
 
-@wrap(
-    "index", "what lists an ended task stays when that is gone", "client.prune._walk_auxiliary_keys"
-)
-def _(belongings, store):
-    return (each for each in belongings(store) if not each.key.startswith(keys.ENDED))
+@wrap("index", "what lists an ended task stays when that is gone", f"{PRUNER}._walk_auxiliary_keys")
+def _(belongings, pruner):
+    return (each for each in belongings(pruner) if not each.key.startswith(keys.ENDED))
 
 
 @wrap("G8", "large payloads are pruned though their task is there", f"{PRUNER}._belongs_to_no_task")

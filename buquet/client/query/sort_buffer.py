@@ -1,0 +1,58 @@
+"""Puts the tasks of a list in order, although their batches are only roughly in order."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Iterator
+from datetime import datetime, timedelta
+from heapq import heappop, heappush
+from itertools import count
+from operator import attrgetter
+
+from attrs import define, field
+
+from buquet.clock import EPOCH
+from buquet.core.model import Task
+
+MAX_HELD_TASKS = 50_000
+"""The most tasks that a list holds back, which bounds its memory."""
+
+
+@define(eq=False)
+class SortBuffer:
+    """Holds the tasks that have been read until they can be yielded in order."""
+
+    _most_batches: float = math.inf
+    _batches: list[tuple[timedelta, int, list[Task]]] = field(factory=list, init=False)
+    """A heap by each batch's newest task. Its tasks are sorted, the newest last."""
+    _numbers: Iterator[int] = field(factory=count, init=False)
+    _held_tasks: int = field(default=0, init=False)
+
+    def add(self, tasks: Iterable[Task]) -> None:
+        """Hold the matching tasks of one batch."""
+        if found := sorted(tasks, key=attrgetter("updated_at")):
+            self._held_tasks += len(found)
+            self._push(next(self._numbers), found)
+
+    def release(self, after: datetime | None) -> Iterator[Task]:
+        """Remove and yield the held tasks that changed after `after` (None: all), newest first.
+
+        Older tasks are yielded too while too many are held. That happens in a copied store, where
+        every object's modification time is later than all of its tasks' times.
+        """
+        while self._batches:
+            _, number, tasks = self._batches[0]
+            if after and tasks[-1].updated_at <= after and self._has_room():
+                return
+            heappop(self._batches)
+            newest = tasks.pop()
+            self._held_tasks -= 1
+            if tasks:
+                self._push(number, tasks)
+            yield newest
+
+    def _has_room(self) -> bool:
+        return len(self._batches) <= self._most_batches and self._held_tasks <= MAX_HELD_TASKS
+
+    def _push(self, number: int, tasks: list[Task]) -> None:
+        heappush(self._batches, (EPOCH - tasks[-1].updated_at, number, tasks))
