@@ -55,9 +55,8 @@ def as_milliseconds(moment: datetime) -> int:
 def failing_types(reports: Iterable[RecentAttempts], now: datetime) -> Iterator[FailingType]:
     """Yield the types of which many recent attempts have failed, over all workers, by name."""
     earliest = as_milliseconds(now - ATTEMPT_MEMORY)
-    latest = as_milliseconds(
-        now + ATTEMPT_MEMORY
-    )  # a later time is damage, and may fit no datetime
+    # A later time is damage, and may fit no datetime.
+    latest = as_milliseconds(now + ATTEMPT_MEMORY)
     attempts_by_name: dict[str, list[tuple[int, bool]]] = defaultdict(list)
     for report in reports:
         attempts_by_name[report.name] += [(at, True) for at in report.failed]

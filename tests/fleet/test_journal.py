@@ -90,6 +90,18 @@ def test_a_worker_that_may_not_write_records_costs_what_it_did():
     assert price == pytest.approx(old_price, rel=0.02)
 
 
+def test_the_entries_of_many_long_tasks_go_as_soon_as_those_of_short_ones(fleet):
+    """Until then, estimated counts take them for a backlog."""
+    fleet.start(threads=120)
+    for _ in range(115):
+        fleet.submit(10)
+
+    fleet.finish()
+    fleet.run(1.5)
+
+    assert len(list(fleet.queue.ledger.entries())) < 5
+
+
 def copy_of(fleet):
     """Return the fleet's bucket as it is now, for lists outside the simulation."""
     bucket = Bucket(FakeClock(fleet.bucket.now()))
@@ -114,9 +126,9 @@ def test_lists_have_the_last_tasks_of_killed_workers_and_of_batches_that_have_pa
         buckets.append(copy_of(fleet))
 
     for bucket in buckets:
-        assert bucket.check_list(status="completed", since=since)["list"] < 10
-        bucket.check_list(since=since)
-        bucket.check_list(limit=50)
+        assert bucket.assert_list(status="completed", since=since)["list"] < 10
+        bucket.assert_list(since=since)
+        bucket.assert_list(limit=50)
 
 
 @LONG

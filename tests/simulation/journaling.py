@@ -56,6 +56,10 @@ class JournalRules(Rules):
     _ever_recorded: set[str] = field(factory=set)
     _wanted_entries: set[str] = field(factory=set)
     """The entries that a stored batch has referred to, and that have not been deleted."""
+    _current_entries: dict[str, str | None] = field(factory=dict)
+    """The entry that each batch with an object refers to."""
+    _changed_under: dict[str, datetime] = field(factory=dict)
+    """When each entry's batch last changed while it had that entry, or in dropping it."""
     _changed_at: dict[str, datetime] = field(factory=dict)
     """When the tasks of each batch with an object last changed."""
 
@@ -82,6 +86,10 @@ class JournalRules(Rules):
             self._wanted_entries.add(key)
         last_change = max((task.updated_at for task in batch.tasks), default=EPOCH)
         self._changed_at[batch.id] = min(last_change, self._server.now())
+        old_key = self._current_entries.get(batch.id, index.first_entry_key(batch))
+        self._current_entries[batch.id] = key
+        for each in filter(None, (old_key, key)):
+            self._changed_under[each] = self._changed_at[batch.id]
         self._check_findable(batch.id)
 
     def see_deleted_keys(self, gone: Collection[str]) -> None:
@@ -99,7 +107,8 @@ class JournalRules(Rules):
 
     def _check_recorded(self, key: str) -> None:
         batch_id = keys.parse_entry(key).batch_id
-        if self._is_relied_on(batch_id) and key not in self._ever_recorded:
+        has_changed = self._changed_under.get(key, EPOCH) > self._start + UNSURE
+        if has_changed and self._is_relied_on(batch_id) and key not in self._ever_recorded:
             raise Violation(f"journal: {self._server.caller} has deleted {key} without a record")
         self._server.counts["deletes before the start"] += key not in self._ever_recorded
         self._check_findable(batch_id)

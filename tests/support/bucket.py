@@ -88,7 +88,7 @@ class Bucket(World):
         tasks = [task for batch in self.batches() for task in batch.tasks if wanted.matches(task)]
         return sorted(tasks, key=lambda task: task.updated_at, reverse=True)
 
-    def check_list(self, limit=None, view=None, **filters):
+    def assert_list(self, limit=None, view=None, **filters):
         """Assert that a list is complete and in order to a second, and return its requests."""
         queue = self.queue(**view or {})
         listed = list(queue.list(limit=limit, **filters))

@@ -83,9 +83,8 @@ class BatchChanges:
             self._whole_since = whole_since(self._ledger.store, workers)
             self._checked_at = earliest
         if self._whole_since is None or self._whole_since > unchecked_since:
-            return self._walk(
-                unchecked_since
-            )  # the polls since the last check may have missed some
+            # The polls since the last check may have missed batches.
+            return self._walk(unchecked_since)
         return chain(self._recorded(earliest), self._changed_in_place(entries, earliest))
 
     def _walk(self, earliest: datetime) -> Iterator[ChangedBatch]:

@@ -27,6 +27,9 @@ MAX_ENTRY_DELETE_DELAY_SECONDS = 5.0
 """The entry of a long task waits for half of the task's run time, up to this. Long tasks end far
 apart, so each would otherwise pay for a record of its own in the journal."""
 
+MAX_DELAYED_ENTRIES = 4
+"""How many entries may wait that long. Estimated counts take them for waiting tasks."""
+
 FINAL_CHORES_SECONDS = 2.0
 """For how long a stopping worker keeps starting chores. If any are left, a sweep checks the
 dependents later, and the worker's slots become free when its lease ends."""
@@ -38,6 +41,7 @@ class Chores:
 
     _context: ClaimContext
     delete_entries_at: float = field(default=math.inf, init=False)
+    _delayed_entries: int = field(default=0, init=False)
     """When to delete the index entries that commits have made obsolete, in monotonic seconds."""
 
     def do(self, chore: Chore, *, may_claim: bool = False) -> None:
@@ -70,7 +74,9 @@ class Chores:
     def schedule_deletes(self, commit: Commit, *, has_peers: bool) -> None:
         """Have the poll loop soon delete the index entries that a commit has made obsolete."""
         seconds = ENTRY_DELETE_DELAY_SECONDS if has_peers else SOLO_ENTRY_DELETE_DELAY_SECONDS
-        if ran := next((timing.ran(task, commit.at) for task, _ in commit.revisions), None):
+        ran = next((timing.ran(task, commit.at) for task, _ in commit.revisions), None)
+        self._delayed_entries += 1
+        if ran and self._delayed_entries <= MAX_DELAYED_ENTRIES:
             seconds = max(seconds, min(ran.total_seconds() / 2, MAX_ENTRY_DELETE_DELAY_SECONDS))
         self.delete_entries_at = min(
             self.delete_entries_at, self._context.ledger.store.clock.monotonic() + seconds
@@ -84,6 +90,7 @@ class Chores:
             self.do(chore)
         if self.delete_entries_at <= now:
             self.delete_entries_at = math.inf
+            self._delayed_entries = 0
             with suppress(BuquetError):  # the next reader deletes them
                 context.ledger.store.flush()
 

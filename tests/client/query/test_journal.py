@@ -82,7 +82,7 @@ def aged(days):
     return bucket
 
 
-def same_requests(ask):
+def assert_same_requests(ask):
     young, old = (ask(aged(days)).total() for days in (10, 100))
     assert abs(old - young) <= 2
     return old
@@ -100,7 +100,7 @@ def same_requests(ask):
 )
 @pytest.mark.long
 def test_the_last_fifty_take_the_same_requests_at_any_age(filters):
-    assert same_requests(lambda bucket: bucket.check_list(limit=50, **filters)) <= 200
+    assert assert_same_requests(lambda bucket: bucket.assert_list(limit=50, **filters)) <= 200
 
 
 @pytest.mark.parametrize(
@@ -118,7 +118,9 @@ def test_the_last_fifty_take_the_same_requests_at_any_age(filters):
 )
 @pytest.mark.long
 def test_a_filter_with_since_takes_the_same_requests_at_any_age(filters):
-    same_requests(lambda bucket: bucket.check_list(since=bucket.clock.now() - DAY, **filters))
+    assert_same_requests(
+        lambda bucket: bucket.assert_list(since=bucket.clock.now() - DAY, **filters)
+    )
 
 
 @pytest.mark.long
@@ -135,7 +137,7 @@ def test_a_report_of_a_day_takes_the_same_requests_at_any_age():
         assert estimate["list"] < 5
         return queue.store.requests
 
-    same_requests(report)
+    assert_same_requests(report)
 
 
 @pytest.mark.parametrize(
@@ -152,7 +154,7 @@ def test_the_lists_of_the_dashboard_take_the_same_requests_at_any_age(query, fil
         assert "Search further" not in page.text
         return requests
 
-    same_requests(open_list)
+    assert_same_requests(open_list)
 
 
 def follow(queue, since, between_polls=()):
@@ -190,7 +192,7 @@ def test_tail_takes_the_same_requests_at_any_age():
         assert sorted(follow(queue, since)) == sorted(changes_since(bucket, since))
         return queue.store.requests
 
-    same_requests(tail)
+    assert_same_requests(tail)
 
 
 def test_tail_shows_each_kind_of_change_with_the_next_poll(bucket):
@@ -283,10 +285,10 @@ def test_lists_are_complete_and_in_order_whoever_has_changed_the_tasks(bucket, s
 
     since = begun + (bucket.clock.now() - begun) * chance.random()
     for filters in ({}, {"status": "completed"}, {"status": FINAL}, {"task_type": "sms"}):
-        bucket.check_list(**filters)
-        bucket.check_list(**filters, since=since)
-    bucket.check_list(status="pending", since=since)
-    bucket.check_list(status="archived", since=since)
+        bucket.assert_list(**filters)
+        bucket.assert_list(**filters, since=since)
+    bucket.assert_list(status="pending", since=since)
+    bucket.assert_list(status="archived", since=since)
 
 
 # --- processes that write no records
@@ -305,9 +307,9 @@ def run_as_0_6(bucket, end):
             queue.ledger.workers.write(evolve(record, lease_expires_at=queue.now() + lease), None)
 
 
-def check_recent_lists(bucket, since):
-    bucket.check_list(limit=50)
-    bucket.check_list(status="completed", since=since)
+def assert_recent_lists(bucket, since):
+    bucket.assert_list(limit=50)
+    bucket.assert_list(status="completed", since=since)
 
 
 @pytest.mark.parametrize("end", ["stops", "dies", "lives"])
@@ -316,23 +318,23 @@ def test_no_task_of_an_old_worker_is_missing(bucket, end):
     since = bucket.clock.now() - 2 * HOUR
 
     run_as_0_6(bucket, end)
-    check_recent_lists(bucket, since)
+    assert_recent_lists(bucket, since)
 
     work_for(bucket, 30)  # in which sweeps delete the record of a dead worker
     assert len(bucket.queue().workers()) == (end == "lives")
-    check_recent_lists(bucket, since)
-    is_quick = bucket.check_list(limit=20)["list"] < 5
+    assert_recent_lists(bucket, since)
+    is_quick = bucket.assert_list(limit=20)["list"] < 5
     assert is_quick == (end != "lives")
 
 
 def test_no_task_from_before_the_upgrade_is_missing(bucket):
     work_for(bucket, 80, keeps_journal=False)
     since = bucket.clock.now() - 2 * HOUR
-    check_recent_lists(bucket, since)
+    assert_recent_lists(bucket, since)
 
     work_for(bucket, 3)
 
-    check_recent_lists(bucket, since)
+    assert_recent_lists(bucket, since)
 
 
 def test_a_process_that_may_not_write_records_warns_once_and_hides_nothing(bucket, caplog):
@@ -351,14 +353,14 @@ def test_a_process_that_may_not_write_records_warns_once_and_hides_nothing(bucke
     ]
     assert not bucket.ready()
     work_for(bucket, 3)
-    check_recent_lists(bucket, since)
-    bucket.check_list(status="archived", since=since)
+    assert_recent_lists(bucket, since)
+    bucket.assert_list(status="archived", since=since)
 
 
 def test_a_process_that_may_not_read_the_journal_lists_and_prunes_without_it(bucket, caplog):
     work_for(bucket, 80)
 
-    bucket.check_list(limit=50, view={"denied": "journal/"})
+    bucket.assert_list(limit=50, view={"denied": "journal/"})
 
     assert "The journal can't be read" in caplog.text
     assert bucket.queue(denied="journal/").prune(older_than=DAY).tasks
@@ -378,9 +380,9 @@ def test_no_task_of_a_copy_is_missing(bucket, keeps_journal):
     assert bucket.state() == before
     source.queue().copy_to(bucket.queue(keeps_journal=keeps_journal))
 
-    check_recent_lists(bucket, since)
+    assert_recent_lists(bucket, since)
     work_for(bucket, 3)
-    check_recent_lists(bucket, since)
+    assert_recent_lists(bucket, since)
 
 
 # --- the records
@@ -403,7 +405,7 @@ def test_a_damaged_record_stops_no_list_and_hides_nothing(bucket, caplog, monkey
         half = bucket.store.get(record.key).body.split(b"\n")[0]
         bucket.store.put(record.key, half if body == "half" else body)
 
-    check_recent_lists(bucket, record.at - HOUR)
+    assert_recent_lists(bucket, record.at - HOUR)
 
     assert record.key in caplog.text
     since = record.at - HOUR
@@ -417,7 +419,7 @@ def test_a_foreign_object_in_the_journal_stops_no_list_or_prune(bucket, name):
     work_for(bucket, 30)
     bucket.store.put(journal.JOURNAL + name, b"hello")
 
-    check_recent_lists(bucket, bucket.clock.now() - 5 * HOUR)
+    assert_recent_lists(bucket, bucket.clock.now() - 5 * HOUR)
 
     assert bucket.queue().prune(older_than=DAY).tasks
 
@@ -430,18 +432,18 @@ def test_without_a_readable_start_the_journal_is_not_relied_on(bucket, start):
     bucket.store.delete([journal.START_KEY])
     if start is not None:
         bucket.store.put(journal.START_KEY, start)
-    check_recent_lists(bucket, since)
+    assert_recent_lists(bucket, since)
 
     work_for(bucket, 2)
 
-    check_recent_lists(bucket, since)
+    assert_recent_lists(bucket, since)
 
 
 def test_records_that_a_lifecycle_rule_has_deleted_hide_nothing(bucket):
     work_for(bucket, 80)
     bucket.store.delete([record.key for record in records(bucket)[10:]])
 
-    check_recent_lists(bucket, bucket.clock.now() - DAY)
+    assert_recent_lists(bucket, bucket.clock.now() - DAY)
 
 
 @pytest.mark.parametrize("by", ["command", "sweeper"])
@@ -458,7 +460,7 @@ def test_a_prune_leaves_no_older_record_and_hides_no_task_that_it_keeps(bucket, 
         Sweeper(bucket.queue(), threads=1, prune_after=DAY).sweep_once()
 
     assert [record for record in records(bucket) if record.at <= young[0].at] == young
-    check_recent_lists(bucket, cutoff - DAY)
+    assert_recent_lists(bucket, cutoff - DAY)
 
 
 def test_the_journal_holds_no_input_or_header(bucket):
