@@ -230,12 +230,12 @@ def test_what_can_be_done_twice_survives_a_dropped_answer(
 # Dropped entries
 
 
-def test_what_commits_drop_is_deleted_in_bulk_within_a_second() -> None:
+def test_what_commits_drop_is_deleted_in_bulk_after_five_seconds() -> None:
     stub = Stub(written(), written(), written(), DELETED)
     store = stub.store()
 
     store.commit(change(store, drop=("entry/1",)))
-    stub.clock.advance(0.9)
+    stub.clock.advance(4.9)
     store.commit(change(store, drop=("entry/2",)))
     assert stub.operations == ["PutObject"] * 2
 
@@ -251,7 +251,7 @@ def test_a_listing_has_what_is_due_deleted_first() -> None:
     store = stub.store()
 
     store.commit(change(store, drop=("entry",)))
-    stub.clock.advance(1)
+    stub.clock.advance(5)
     store.list("")
 
     assert stub.operations == ["PutObject", "DeleteObject", "ListObjectsV2"]
@@ -307,7 +307,7 @@ def test_a_commit_does_not_fail_because_its_drops_can_not_be_deleted() -> None:
     stub = Stub(written(), written(), error(403, "AccessDenied"))
     store = stub.store()
     store.commit(change(store, drop=("entry/1",)))
-    stub.clock.advance(1)
+    stub.clock.advance(5)
 
     outcome = store.commit(change(store, drop=("entry/2",)))
 
