@@ -4,7 +4,6 @@ import logging
 import re
 import socket
 import threading
-from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from types import SimpleNamespace
@@ -14,8 +13,9 @@ import pytest
 from buquet import PermanentError, Queue, RetryPolicy, Worker
 from buquet.store import MemoryStore
 from buquet.store.prices import price_of
-from buquet.testing import FakeClock, FaultyStore
+from buquet.testing import FakeClock
 from tests.docs.reading import ROOT, blocks_in
+from tests.support.bucket import Bucket
 from tests.support.helpers import wait_until
 
 PAGE = (ROOT / "docs/recipes.md").read_text("utf-8")
@@ -84,25 +84,24 @@ def test_a_user_sees_own_tasks_that_are_unfinished_or_recent(follow):
 def test_a_list_of_own_tasks_costs_what_the_table_says(follow, row):
     line = re.findall(r"^\| \d.*", PAGE, re.MULTILINE)[row]
     *counts, dollars = re.findall(r"[\d.]+", line.replace(",", ""))
-    ended, recent, lists, gets = map(int, counts)
-    clock = FakeClock()
-    store = FaultyStore(MemoryStore(clock))
-    queue = Queue(store)
-    worker = Worker(queue)
-    worker.task("export")(lambda _: None)
-    for count in (ended - recent, recent):
-        clock.advance(hours=2)
+    recent, lists, gets = map(int, counts)
+    bucket = Bucket()
+    queue = bucket.queue()
+    worker = bucket.worker(queue)
+    for count in (20, recent):
+        bucket.clock.advance(hours=2)
         for _ in range(count):
-            queue.submit("export")
-        worker.drain()
+            queue.submit("ok")
+            worker.drain()  # each has a record of its own, as on a quiet queue
+            bucket.clock.advance(seconds=1)
     for _ in range(10):
         queue.submit("export", headers={"user": "7"})
-    recipe = follow("A user's own tasks", queue=Queue(store))
-    store.calls.clear()
+    recipe = follow("A user's own tasks", queue=(viewer := bucket.queue()))
+    viewer.store.requests.clear()
 
     assert len(recipe.tasks_of(7)) == 10
 
-    requests = Counter(call.op for call in store.calls)
+    requests = viewer.store.requests
     assert requests == {"list": lists, "get": gets}
     assert f"{1000 * price_of(requests):.2f}" == dollars
 

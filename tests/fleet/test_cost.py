@@ -31,7 +31,8 @@ def without_records(found):
 def test_steady_traffic_costs_the_same_for_any_fleet(workers, rate, takes, seconds):
     found = measure(workers, rate=rate, takes=takes, seconds=seconds)
 
-    assert without_records(found) <= (21 if (rate, takes) == (5, 0.25) else 23)
+    journal = 1.12 if workers == 1 else 1.2
+    assert found["million"] <= journal * (21 if (rate, takes) == (5, 0.25) else 23)
     assert found["p50"] <= 0.6
     assert found["p99"] <= 3
     assert found["least share"] >= 0.25

@@ -212,6 +212,7 @@ def test_prune_leaves_nothing_behind(old):
     for _ in range(2):  # the first sweep ends the tasks of the dead worker
         old.clock.advance(days=2)
         old.sweep()
+        old.queue.store.flush()  # or the record of its entries would be too young to prune
 
     report = old.queue.prune(older_than=timedelta(days=1))
 
