@@ -61,9 +61,13 @@ def test_the_floor_makes_the_requests_of_single_tasks_and_no_more(far: Site, mon
     assert 1 <= rings < tasks
     assert ours.submit.requests == submit.requests == {"put": tasks + rings, "get": rings}
     assert run.requests == {"put": 2 * tasks, "get": tasks}
-    assert ours.drain.requests["put"] == 2 * tasks + heartbeat + 1  # its last tasks, for lists
+    with far.queue(ours.keys[0].partition("/")[0]) as queue:
+        records = len(queue.store.list("journal/"))
+    start = 1  # a queue's first record also reads and writes the journal's start
+    assert 1 <= records < tasks
+    assert ours.drain.requests["put"] == 2 * tasks + heartbeat + records + start
     next_due_at = 1  # a burst reads the control record for it
-    assert ours.drain.requests["get"] == tasks + heartbeat + 1 + next_due_at
+    assert ours.drain.requests["get"] == tasks + heartbeat + start + next_due_at
 
 
 def test_a_floor_whose_requests_fail_does_not_count(far: Site) -> None:
@@ -106,9 +110,10 @@ def test_each_act_is_counted_with_its_own_requests_and_not_those_before_it(far: 
     counted = {act.what: act.requests for act in acts_on_one(far)}
 
     assert counted["replay"] == {"put": 3, "get": 2}  # with its ring
-    assert counted["archive"] == {"put": 1, "get": 1}
+    assert counted["archive"] == {"put": 2, "get": 1}  # with its record
     assert counted["cancel"] == counted["mark_expired"]
-    assert counted["cancel"] == {"put": 2, "get": 2, "delete": 1}
+    # With its record, and the journal's start, since the queue is new.
+    assert counted["cancel"] == {"put": 4, "get": 3, "delete": 1}
 
 
 def test_an_idle_hour_costs_lists_heartbeats_and_reads_of_the_doorbell() -> None:
