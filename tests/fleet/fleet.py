@@ -10,6 +10,7 @@ from collections import Counter
 from contextlib import contextmanager
 from datetime import timedelta
 from functools import partial
+from unittest import mock
 
 from attrs import evolve
 
@@ -187,6 +188,17 @@ class Fleet:
 def new_fleet(seed=1):
     with simulated() as engine:
         yield Fleet(engine, seed)
+
+
+@contextmanager
+def without_journal():
+    """Have new fleets delete entries as 0.6 does: without records, and without waiting for more."""
+    with (
+        mock.patch.object(Fleet, "keeps_journal", False),
+        mock.patch("buquet.store.s3.store.ENTRY_DELETE_DELAY_SECONDS", 1),
+        mock.patch("buquet.worker.claim.chores.MAX_ENTRY_DELETE_DELAY_SECONDS", 0),
+    ):
+        yield
 
 
 def measure(workers, *, rate=0, seconds=60, takes=0.25, delay=0, backlog=0, batches=0, **options):

@@ -7,7 +7,7 @@ from datetime import timedelta
 
 import pytest
 
-from tests.fleet.fleet import PRICES, Fleet, measure
+from tests.fleet.fleet import PRICES, measure, without_journal
 
 LONG, HEAVY = pytest.mark.long, pytest.mark.heavy
 
@@ -30,9 +30,12 @@ def without_records(found):
 )
 def test_steady_traffic_costs_the_same_for_any_fleet(workers, rate, takes, seconds):
     found = measure(workers, rate=rate, takes=takes, seconds=seconds)
+    with without_journal():
+        plain = measure(workers, rate=rate, takes=takes, seconds=seconds)
 
-    journal = 1.12 if workers == 1 else 1.2
-    assert found["million"] <= journal * (21 if (rate, takes) == (5, 0.25) else 23)
+    most = 21 if (rate, takes) == (5, 0.25) else 23
+    assert plain["million"] <= most
+    assert found["million"] <= (1.12 if workers == 1 else 1.2) * most
     assert found["p50"] <= 0.6
     assert found["p99"] <= 3
     assert found["least share"] >= 0.25
@@ -46,10 +49,9 @@ def test_not_everybody_wakes_for_a_delayed_task():
 
 
 @LONG
-def test_a_trickle_for_a_small_fleet(monkeypatch):
-    monkeypatch.setattr(Fleet, "keeps_journal", False)
-
-    assert measure(4, rate=0.2, seconds=300)["month"] <= 32
+def test_a_trickle_for_a_small_fleet():
+    with without_journal():
+        assert measure(4, rate=0.2, seconds=300)["month"] <= 32
 
 
 @pytest.mark.parametrize(("workers", "tasks"), [(4, 250), pytest.param(16, 3000, marks=HEAVY)])

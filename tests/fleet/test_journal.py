@@ -1,14 +1,13 @@
 """What the journal costs a fleet, and what lists see of a fleet at work."""
 
 import random
-from unittest import mock
 
 import pytest
 
 from buquet import StoreAccessDenied
 from buquet.store import journal
 from buquet.testing import FakeClock
-from tests.fleet.fleet import PRICES, new_fleet
+from tests.fleet.fleet import PRICES, new_fleet, without_journal
 from tests.support.bucket import Bucket, assert_same_tasks
 
 LONG = pytest.mark.long
@@ -16,11 +15,10 @@ BACKLOG = 1000
 """A rate with which no fleet here keeps up."""
 
 
-def run_traffic(workers, rate, takes, *, keeps_journal=True, on_request=None):
+def run_traffic(workers, rate, takes, *, on_request=None):
     """Return the price of some tasks and their mean wait. They arrive alike in each call."""
     arrivals, tasks = random.Random(1), 300
     with new_fleet() as fleet:
-        fleet.keeps_journal = keeps_journal
         fleet.on_request = on_request or fleet.on_request
         fleet.start(workers)
         fleet.run(65)
@@ -34,11 +32,8 @@ def run_traffic(workers, rate, takes, *, keeps_journal=True, on_request=None):
 
 
 def run_traffic_as_0_6(*workload):
-    with (
-        mock.patch("buquet.store.s3.store.ENTRY_DELETE_DELAY_SECONDS", 1),
-        mock.patch("buquet.worker.claim.chores.MAX_ENTRY_DELETE_DELAY_SECONDS", 0),
-    ):
-        return run_traffic(*workload, keeps_journal=False)
+    with without_journal():
+        return run_traffic(*workload)
 
 
 @LONG
