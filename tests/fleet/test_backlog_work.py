@@ -17,7 +17,7 @@ def places(queue):
             for place in heap
             if queue._push_ids.get(place.candidate.entry.key) == place.push_id
         }
-        for heaps in (queue._by_age, queue._at_risk)
+        for heaps in (queue._heaps_by_age, queue._heaps_at_risk)
     ]
 
 

@@ -29,7 +29,7 @@ ROSTER = "worker.scheduler.roster"
 QUEUE = "worker.scheduler.ready_queue"
 TABLE = "worker.scheduler.table.Table"
 SCANS = "worker.scheduler.scans.Scans"
-FAIRNESS = "worker.scheduler.fairness"
+QUOTA = "worker.scheduler.old_task_quota"
 RULES = "worker.scheduler.rules.Rules"
 RINGS = "worker.scheduler.rings"
 SCHEDULER = "worker.scheduler.scheduler"
@@ -50,7 +50,7 @@ def _without_hidden_tasks(assess_deadline_risk, queue, backlog, *rest):
 
 def _whatever_the_deadline(remove_reorderable, queue, now):
     with mock.patch.object(ready_queue, "DEADLINE_RISK_MARGIN_SECONDS", -math.inf):
-        remove_reorderable(altered(queue, "_latest_at_risk", {}), now)
+        remove_reorderable(altered(queue, "_latest_deadline_at_risk", {}), now)
 
 
 def _from_the_present(begin_refill, table, now):
@@ -127,26 +127,26 @@ FAULTS = [
     ),
     noticed(
         "tasks at risk take every start",
-        f"{FAIRNESS}.URGENT_PER_OLD",
+        f"{QUOTA}.URGENT_PER_OLD",
         300,
         test_order.test_tasks_at_risk_run_by_deadline_and_leave_every_fourth_start,
     ),
     noticed(
         "only starts are shared",
-        f"{FAIRNESS}.Fairness.shares_threads",
+        f"{QUOTA}.OldTaskQuota.shares_threads",
         returns(False),
         test_urgent.test_deadlines_beside_a_backlog,
         takes=60,
     ),
     noticed(
         "threads are shared under one limit",
-        f"{FAIRNESS}.Fairness.shares_threads",
+        f"{QUOTA}.OldTaskQuota.shares_threads",
         returns(True),
         test_urgent.test_under_a_limit_they_keep_every_fourth_start_beside_long_tasks,
     ),
     noticed(
         "old tasks are owed no time",
-        f"{FAIRNESS}.Fairness.count_time",
+        f"{QUOTA}.OldTaskQuota.count_time",
         returns(None),
         test_urgent.test_old_tasks_keep_a_quarter_of_the_threads,
     ),
@@ -158,7 +158,7 @@ FAULTS = [
     ),
     noticed(
         "brief old tasks never catch up",
-        f"{FAIRNESS}.Fairness.room_for_old",
+        f"{QUOTA}.OldTaskQuota.room_for_old",
         with_altered("_owes_time", False),
         test_urgent.test_old_tasks_keep_a_quarter_of_the_threads,
         batch=50,
@@ -208,7 +208,7 @@ FAULTS = [
     noticed(
         "batches that were left behind stay behind",
         f"{QUEUE}.ReadyQueue._ownership_tier",
-        with_altered("_reached", [{}]),
+        with_altered("_reached_due_times", [{}]),
         test_order.test_a_rare_type_in_the_share_of_a_stuck_worker_is_not_left_behind,
     ),
     noticed(
@@ -220,7 +220,7 @@ FAULTS = [
     noticed(
         "a batch keeps its place when it is overtaken",
         f"{QUEUE}.ReadyQueue.remove_reorderable",
-        with_altered("_reached", [{}]),
+        with_altered("_reached_due_times", [{}]),
         test_backlog_work.test_kept_places_are_right_as_deadlines_near_and_a_peer_is_stuck,
     ),
     noticed(

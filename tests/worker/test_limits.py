@@ -56,7 +56,7 @@ def test_a_claim_that_ends_makes_room_for_another_in_the_same_write() -> None:
     limit = LocalLimit(2, None)
     limit.take(2, 0)
 
-    assert (limit.room(0), limit.room(0, ending=1), limit.opens_in(0)) == (0, 1, float("inf"))
+    assert (limit.room(0), limit.room(0, ending_count=1), limit.opens_in(0)) == (0, 1, float("inf"))
     limit.end()
     assert limit.room(0) == 1
 

@@ -65,7 +65,9 @@ class Driver:
             getattr(self, name)(*arguments)
 
     def at(self, seconds, may_claim=True):
-        self.scheduler.update(NOW + seconds, seconds, may_claim=may_claim, idle=2, unstarted=0)
+        self.scheduler.update(
+            NOW + seconds, seconds, may_claim=may_claim, idle_threads=2, unstarted_tasks=0
+        )
 
     def pause(self, *names):
         self.scheduler.pauses_read(names)
@@ -216,7 +218,7 @@ def test_a_result_passes_its_slot_on_within_the_batch_only_if_that_is_first(
     )
 
     reserved = driver.scheduler.reserve(
-        driver.index[0], [task(kind)], key, is_next=False, ending=driver.claims
+        driver.index[0], [task(kind)], key, is_next=False, ending_claims=driver.claims
     )
 
     assert len(reserved.tasks) == claims

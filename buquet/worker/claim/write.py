@@ -259,7 +259,7 @@ def _reserve(context: ClaimContext, drafts: Sequence[_Draft]) -> None:
                     draft.claimable,
                     draft.limit,
                     is_next=draft.write.is_for_claiming,
-                    ending=draft.ending,
+                    ending_claims=draft.ending,
                     at=draft.facts.now.timestamp(),
                 )
             hints = scheduler.claim_hints()

@@ -44,32 +44,34 @@ class Deadlines:
     _poll_max: float
     next_expiry_at: float = math.inf
     """The earliest time at which a batch may have tasks to expire."""
-    _tracked: dict[str, _TrackedEntry] = field(factory=dict)
+    _entries: dict[str, _TrackedEntry] = field(factory=dict)
 
     def add(self, listed: ListedEntry, deadline: float) -> None:
         """Track the deadline of an entry, unless it is tracked already."""
-        if listed.entry.key in self._tracked:
+        if listed.entry.key in self._entries:
             return
-        self._tracked[listed.entry.key] = _TrackedEntry(
-            listed, deadline - READ_BEFORE_DEADLINE_SECONDS
-        )
-        self.next_expiry_at = min(self.next_expiry_at, deadline - READ_BEFORE_DEADLINE_SECONDS)
+        read_at = deadline - READ_BEFORE_DEADLINE_SECONDS
+        self._entries[listed.entry.key] = _TrackedEntry(listed, read_at)
+        self.next_expiry_at = min(self.next_expiry_at, read_at)
         self._roster.is_needed = True
-        if len(self._tracked) > 2 * MAX_TRACKED_ENTRIES:
-            kept = nsmallest(MAX_TRACKED_ENTRIES, self._tracked.values(), key=self._read_at)
-            self._tracked = {each.listed.entry.key: each for each in kept}
+        if len(self._entries) > 2 * MAX_TRACKED_ENTRIES:
+            self._forget_distant_deadlines()
+
+    def _forget_distant_deadlines(self) -> None:
+        entries = nsmallest(MAX_TRACKED_ENTRIES, self._entries.values(), key=self._read_at)
+        self._entries = {each.listed.entry.key: each for each in entries}
 
     def remove(self, key: str) -> None:
         """Stop tracking the entry with this key."""
-        self._tracked.pop(key, None)
+        self._entries.pop(key, None)
 
     def remove_unlisted(self, request: PageRequest, page: Sequence[Listed]) -> None:
         """Forget the entries that lie in the range of `page` but are missing from it."""
-        if self._tracked:
-            last = page[-1].key if len(page) >= request.limit else "~"
-            for key in self._tracked.keys() - {each.key for each in page}:
-                if request.after < key <= last:
-                    del self._tracked[key]
+        if self._entries:
+            last_key = page[-1].key if len(page) >= request.limit else "~"
+            for key in self._entries.keys() - {each.key for each in page}:
+                if request.after < key <= last_key:
+                    del self._entries[key]
 
     def take_entries_to_expire(self, now: float) -> list[ListedEntry]:
         """Return the entries to expire now.
@@ -78,27 +80,26 @@ class Deadlines:
         """
         if now < self.next_expiry_at:
             return []
-        late = [each for each in self._tracked.values() if each.deadline <= now]
-        turns = {each: self._read_at(each) for each in late}
-        taken = nsmallest(
-            MAX_LATE_BATCHES, (each for each in late if turns[each] <= now), key=turns.__getitem__
-        )
-        again_at = now + self._poll_max
-        for tracked in taken:
-            tracked.deadline = turns[tracked] = again_at
-        times = (turns.get(each, each.deadline) for each in self._tracked.values())
+        late_entries = [each for each in self._entries.values() if each.deadline <= now]
+        read_times = {each: self._read_at(each) for each in late_entries}
+        entries_in_turn = (each for each in late_entries if read_times[each] <= now)
+        taken_entries = nsmallest(MAX_LATE_BATCHES, entries_in_turn, key=read_times.__getitem__)
+        retry_at = now + self._poll_max
+        for entry in taken_entries:
+            entry.deadline = read_times[entry] = retry_at
+        times = (read_times.get(each, each.deadline) for each in self._entries.values())
         self.next_expiry_at = min(times, default=math.inf)
-        if late:  # the roster may give this worker an earlier turn by then
-            self.next_expiry_at = min(self.next_expiry_at, again_at)
-        return [each.listed for each in taken]
+        if late_entries:  # the roster may give this worker an earlier turn by then
+            self.next_expiry_at = min(self.next_expiry_at, retry_at)
+        return [each.listed for each in taken_entries]
 
     def set_next_deadline(self, key: str, deadline: float) -> None:
         """Set an entry's next deadline, as read from its batch; infinite if there is none."""
-        if tracked := self._tracked.get(key):
-            tracked.deadline = deadline
+        if entry := self._entries.get(key):
+            entry.deadline = deadline
             self.next_expiry_at = min(self.next_expiry_at, deadline)
 
-    def _read_at(self, tracked: _TrackedEntry) -> float:
-        place = self._roster.expiry_rank(tracked.listed.entry)
+    def _read_at(self, tracked_entry: _TrackedEntry) -> float:
+        place = self._roster.expiry_rank(tracked_entry.listed.entry)
         wait = place / MAX_EXPIRING_WORKERS * 2 * self._poll_max
-        return tracked.deadline + wait if place < MAX_EXPIRING_WORKERS else math.inf
+        return tracked_entry.deadline + wait if place < MAX_EXPIRING_WORKERS else math.inf

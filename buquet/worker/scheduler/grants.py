@@ -54,7 +54,7 @@ class LimitDemand(NamedTuple):
 
     tasks: int
     """How many tasks are known to be due."""
-    free: int
+    startable_tasks: int
     """For how many of the due tasks a thread is free."""
     seconds: float
     """How long a task takes."""
@@ -70,20 +70,20 @@ class _Grant:
     """The seconds between two starts under the limit's rate; 0 if it has none. Like `concurrency`,
     it is unknown until the first `LimitRequest` for the key."""
     slots: int = 0
-    used: int = 0
+    used_slots: int = 0
     """How many claims the worker has under the key, or is making."""
-    stored: int | None = None
+    stored_slots: int | None = None
     """How many slots the limit's record in the store gives this worker; after an unclear write, the
     most that it may give. 0 means that the worker is queued for a slot, and None that it is not in
     the record."""
     is_stored_count_certain: bool = True
-    """Whether `stored` is known to be right. False from a failed write or a lapsed lease to the
-    next write."""
+    """Whether `stored_slots` is known to be right. False from a failed write or a lapsed lease to
+    the next write."""
     starts: list[float] = field(factory=list)
     unused_start: float = 0.0
     """The time of an unused start that is being given back; otherwise 0. Starts are given back only
     if the rate spaces them more than `RATE_RESERVATION_SECONDS` apart."""
-    write: str = ""
+    write_id: str = ""
     """The id of this worker's last write."""
     confirmed_at: float = 0.0
     idle_since: float = 0.0
@@ -95,11 +95,11 @@ class _Grant:
     ask_for_starts_at: float = 0.0
     """When to ask the store for starts again, after the rate had none left or a request failed."""
 
-    def spare_slots(self, now: float, ending: int = 0) -> float:
+    def spare_slots(self, now: float, ending_count: int = 0) -> float:
         if self.concurrency is None:
             return math.inf if self.spacing else 0
         is_confirmed = now < self.confirmed_at + SLOT_CONFIRM_SECONDS
-        return self.slots - self.used + ending if is_confirmed else 0
+        return self.slots - self.used_slots + ending_count if is_confirmed else 0
 
     def count_stale_starts(self, now: float) -> int:
         return bisect_right(self.starts, now - RESERVED_START_VALID_SECONDS)
@@ -112,12 +112,12 @@ class _Grant:
             return False
         if self.spare_slots(now) > 0:
             return self.lacks_starts(now)
-        is_all_in_use = self.used >= (self.concurrency or math.inf)
-        return self.used < self.slots or (not is_all_in_use and now >= self.ask_for_slots_at)
+        is_all_in_use = self.used_slots >= (self.concurrency or math.inf)
+        return self.used_slots < self.slots or (not is_all_in_use and now >= self.ask_for_slots_at)
 
     @property
     def has_unused_slots_or_starts(self) -> bool:
-        has_slots = self.stored == 0 or (self.stored or 0) > self.used
+        has_slots = self.stored_slots == 0 or (self.stored_slots or 0) > self.used_slots
         return has_slots or (bool(self.starts) and self.spacing > RATE_RESERVATION_SECONDS)
 
 
@@ -135,9 +135,9 @@ class Grants:
         self._is_remote = is_remote
         self._idle_slot_seconds = REMOTE_IDLE_SLOT_SECONDS if is_remote else LOCAL_IDLE_SLOT_SECONDS
         self._grants: dict[str, _Grant] = {}
-        self._closed: dict[str, MayStartVerdict] = {}
+        self._closed_keys: dict[str, MayStartVerdict] = {}
         self._purge_at = 0.0
-        self._next_reads: list[float] = []  # the times to read full keys again, sorted
+        self._next_read_times: list[float] = []  # the times to read full keys again, sorted
         self._write_seconds = 0.0
 
     def __contains__(self, key: str) -> bool:
@@ -145,26 +145,29 @@ class Grants:
 
     def knows(self, key: str) -> bool:
         """Return whether this worker has recently used a limit key, or found it without room."""
-        return key in self._grants or key in self._closed
+        return key in self._grants or key in self._closed_keys
 
-    def verdict(self, key: str, now: float, ending: int = 0, reading: int = 0) -> MayStartVerdict:
+    def verdict(
+        self, key: str, now: float, ending_count: int = 0, read_count: int = 0
+    ) -> MayStartVerdict:
         """Return whether a task may start under a limit key, and if not, why.
 
         It also may if the worker has no room yet, but can ask the store for some.
         """
-        closed = self._closed.get(key)
-        if closed and now < closed.until:
-            return closed
+        closed_verdict = self._closed_keys.get(key)
+        if closed_verdict and now < closed_verdict.until:
+            return closed_verdict
         grant = self._grants.get(key)
         if grant is None:
             return MayStartVerdict()
-        come = bisect_right(grant.starts, now)
-        starts = come - grant.count_stale_starts(now) if grant.spacing else math.inf
-        room = max(min(grant.spare_slots(now, ending), starts), 0)
-        hoped_for = 1 if grant.may_ask(now) else 0
-        if room + hoped_for > reading:
-            return MayStartVerdict(room=max(room - reading, 0))
-        start_at = grant.starts[come] if come < len(grant.starts) else grant.ask_for_starts_at
+        reached_starts = bisect_right(grant.starts, now)
+        starts = reached_starts - grant.count_stale_starts(now) if grant.spacing else math.inf
+        room = max(min(grant.spare_slots(now, ending_count), starts), 0)
+        requestable_room = 1 if grant.may_ask(now) else 0
+        if room + requestable_room > read_count:
+            return MayStartVerdict(room=max(room - read_count, 0))
+        has_future_start = reached_starts < len(grant.starts)
+        start_at = grant.starts[reached_starts] if has_future_start else grant.ask_for_starts_at
         slot_at = grant.ask_for_slots_at if grant.ask_for_slots_at > now else math.inf
         if start_at > now:
             return MayStartVerdict(WaitReason.SHARED_RATE, start_at)
@@ -172,7 +175,7 @@ class Grants:
 
     def held(self) -> tuple[str, ...]:
         """Return the keys whose slots the next heartbeat renews."""
-        return tuple(key for key, each in self._grants.items() if each.stored is not None)
+        return tuple(key for key, each in self._grants.items() if each.stored_slots is not None)
 
     # --- claims
 
@@ -183,20 +186,20 @@ class Grants:
     def take(self, key: str, count: int, now: float) -> list[float]:
         """Use the slots and starts of `key` for `count` claims. Return the start times."""
         grant = self._grants[key]
-        valid = grant.starts[grant.count_stale_starts(now) :]
-        grant.used += count
-        grant.starts = valid[count:]
-        return valid[:count]
+        valid_starts = grant.starts[grant.count_stale_starts(now) :]
+        grant.used_slots += count
+        grant.starts = valid_starts[count:]
+        return valid_starts[:count]
 
     def end(self, key: str, count: int, now: float, refund: Sequence[float] = ()) -> None:
         """Free the slots of `count` claims. `refund` holds any starts that went unused."""
         grant = self._grants[key]
-        if grant.used >= grant.slots:
+        if grant.used_slots >= grant.slots:
             grant.idle_since = now
-        grant.used -= count
+        grant.used_slots -= count
         grant.starts = sorted([*refund, *grant.starts])
         if refund:
-            self._closed.pop(key, None)
+            self._closed_keys.pop(key, None)
 
     def note_start_used(self, key: str, start: float, now: float) -> None:
         """Record that a task has used the reserved time `start`.
@@ -205,14 +208,14 @@ class Grants:
         saves reading the limit.
         """
         grant = self._grants[key]
-        if not (grant.starts or grant.is_busy) and len(self._closed) < MAX_REMEMBERED_FULL_LIMITS:
-            self._close(
-                key, WaitReason.SHARED_RATE, start + grant.spacing - RATE_RESERVATION_SECONDS, now
-            )
+        if grant.starts or grant.is_busy or len(self._closed_keys) >= MAX_REMEMBERED_FULL_LIMITS:
+            return
+        ask_at = start + grant.spacing - RATE_RESERVATION_SECONDS
+        self._close(key, WaitReason.SHARED_RATE, ask_at, now)
 
     def _close(self, key: str, reason: WaitReason, until: float, now: float) -> None:
         if until > now + RATE_RESERVATION_SECONDS:
-            self._closed[key] = MayStartVerdict(reason, until, is_long_wait=True)
+            self._closed_keys[key] = MayStartVerdict(reason, until, is_long_wait=True)
 
     def lapse(self) -> None:
         """Stop using all slots, since others may have taken them while the lease had expired."""
@@ -231,7 +234,7 @@ class Grants:
                 grant.unused_start = grant.starts[-1]
             # Claims may have used them while the request waited.
             grant.is_busy = grant.has_unused_slots_or_starts
-            grant.slots = min(grant.slots, grant.used)
+            grant.slots = min(grant.slots, grant.used_slots)
             grant.starts = []
             return grant.is_busy
         grant.concurrency = request.limit.concurrency
@@ -241,11 +244,12 @@ class Grants:
         grant.is_busy = True
         return True
 
-    def is_short_of_slots(self, key: str, record: LimitRecord, more: int) -> bool:
-        """Return whether `record` leaves this worker too few slots for `more` further tasks."""
+    def is_short_of_slots(self, key: str, record: LimitRecord, task_count: int) -> bool:
+        """Return whether `record` leaves this worker too few slots for further tasks."""
         grant = self._grants[key]
-        most = grant.concurrency or 0
-        return record.slots_allowed_for(self._worker_id, most) < min(grant.used + more, most)
+        concurrency = grant.concurrency or 0
+        needed_slots = min(grant.used_slots + task_count, concurrency)
+        return record.slots_allowed_for(self._worker_id, concurrency) < needed_slots
 
     def decide(
         self,
@@ -263,9 +267,9 @@ class Grants:
         limit = request.limit
         if limit is None:
             return self._give_back(grant, record, now)
-        free = record.slots_allowed_for(self._worker_id, grant.concurrency or 0)
-        grant.slots = min(grant.slots, free)
-        if grant.concurrency and free <= grant.used:
+        allowed_slots = record.slots_allowed_for(self._worker_id, grant.concurrency or 0)
+        grant.slots = min(grant.slots, allowed_slots)
+        if grant.concurrency and allowed_slots <= grant.used_slots:
             return self._wait_for_slot(request, record, chance, now)
         grant.slots_refused_since = math.inf
         next_start = record.last_start + grant.spacing
@@ -280,9 +284,9 @@ class Grants:
             return None
         if not request.tasks:
             return None
-        slots = min(max(grant.used + demand.free, grant.slots), free)
+        slots = min(max(grant.used_slots + demand.startable_tasks, grant.slots), allowed_slots)
         starts = self._starts_to_reserve(grant, next_start, demand, slots, now)
-        if not starts and slots == grant.stored and grant.is_stored_count_certain:
+        if not starts and slots == grant.stored_slots and grant.is_stored_count_certain:
             grant.slots = slots
             grant.confirmed_at = grant.idle_since = now
             return None
@@ -305,25 +309,26 @@ class Grants:
         does not serve the task's type. Otherwise return None.
         """
         grant = self._grants[request.key]
-        reads = self._next_reads
-        del reads[: bisect_right(reads, now)]
+        read_times = self._next_read_times
+        del read_times[: bisect_right(read_times, now)]
         grant.slots_refused_since = min(grant.slots_refused_since, now)
-        if len(reads) >= MAX_LIMIT_READS_PER_POLL and grant.stored is None:
-            grant.ask_for_slots_at = now + len(reads) / MAX_LIMIT_READS_PER_POLL * self._poll_max
+        if len(read_times) >= MAX_LIMIT_READS_PER_POLL and grant.stored_slots is None:
+            polls_ahead = len(read_times) / MAX_LIMIT_READS_PER_POLL
+            grant.ask_for_slots_at = now + polls_ahead * self._poll_max
             self._close(request.key, WaitReason.SHARED_CONCURRENCY, grant.ask_for_slots_at, now)
-            insort(reads, grant.ask_for_slots_at)
+            insort(read_times, grant.ask_for_slots_at)
             return None
-        longest = self._poll_max * (0.8 if self._is_remote and grant.stored != 0 else 0.1)
+        max_pause = self._poll_max * (0.8 if self._is_remote and grant.stored_slots != 0 else 0.1)
         pause = max((now - grant.slots_refused_since) / 2, self._idle_slot_seconds / 4)
-        grant.ask_for_slots_at = now + min(pause, longest) * (1 - chance / 4)
-        insort(reads, grant.ask_for_slots_at)
+        grant.ask_for_slots_at = now + min(pause, max_pause) * (1 - chance / 4)
+        insort(read_times, grant.ask_for_slots_at)
         holder = next((each.worker_id for each in record.holders if each.slots), None)
-        is_overdue = grant.stored is None and now > grant.slots_refused_since + SLOT_CONFIRM_SECONDS
-        if is_overdue and holder:
-            known = self._roster.records.get(holder)
-            if known is None:
+        is_overdue = now > grant.slots_refused_since + SLOT_CONFIRM_SECONDS
+        if is_overdue and holder and grant.stored_slots is None:
+            holder_record = self._roster.records.get(holder)
+            if holder_record is None:
                 self._roster.is_stale = True
-            elif request.kind.partition(" ")[0] not in known.task_types:
+            elif request.kind.partition(" ")[0] not in holder_record.task_types:
                 return self._write(grant, record, 0, now)
         return None
 
@@ -337,31 +342,33 @@ class Grants:
         if not grant.lacks_starts(now):
             return []
         # On a slow store, a start must not lapse before the write returns.
-        soonest = now + max(self._write_seconds - RESERVED_START_VALID_SECONDS / 4, 0)
-        free = demand.free
+        earliest_start = now + max(self._write_seconds - RESERVED_START_VALID_SECONDS / 4, 0)
+        startable_tasks = demand.startable_tasks
         threads = self._threads
         if grant.concurrency is not None:
-            free = min(free, slots - grant.used)
+            startable_tasks = min(startable_tasks, slots - grant.used_slots)
             threads = min(threads, slots)
         # Each round of its threads falls this much further behind the reserved times.
-        behind = demand.seconds + 4 * self._write_seconds - threads * grant.spacing
-        usable = min(demand.tasks, RATE_RESERVATION_SECONDS / grant.spacing, 1000)
-        if behind > 0:
-            rounds = RESERVED_START_VALID_SECONDS / 2 // behind
-            usable = min(usable, free + threads * rounds)
-        count = max(int(usable), 1)
-        return [max(next_start, soonest) + number * grant.spacing for number in range(count)]
+        lag_per_round = demand.seconds + 4 * self._write_seconds - threads * grant.spacing
+        usable_starts = min(demand.tasks, RATE_RESERVATION_SECONDS / grant.spacing, 1000)
+        if lag_per_round > 0:
+            rounds = RESERVED_START_VALID_SECONDS / 2 // lag_per_round
+            usable_starts = min(usable_starts, startable_tasks + threads * rounds)
+        count = max(int(usable_starts), 1)
+        return [max(next_start, earliest_start) + number * grant.spacing for number in range(count)]
 
     def _give_back(self, grant: _Grant, record: LimitRecord, now: float) -> LimitWrite | None:
         """Return the write that gives back unused slots and starts; None if none is needed."""
         is_holder = any(each.worker_id == self._worker_id for each in record.holders)
-        kept = min(max(grant.used, grant.slots), grant.stored or 0) if is_holder else 0
-        if grant.unused_start and record.write == grant.write:
+        kept_slots = 0
+        if is_holder:
+            kept_slots = min(max(grant.used_slots, grant.slots), grant.stored_slots or 0)
+        if grant.unused_start and record.write == grant.write_id:
             record = evolve(record, last_start=grant.unused_start - grant.spacing)
         elif not is_holder:
-            grant.stored = None
+            grant.stored_slots = None
             return None
-        return self._write(grant, record, kept or None, now)
+        return self._write(grant, record, kept_slots or None, now)
 
     def _write(
         self,
@@ -373,7 +380,7 @@ class Grants:
     ) -> LimitWrite:
         # So each heartbeat either names the key, or ends before `until`.
         if slots is not None:
-            grant.stored = max(slots, grant.stored or 0)
+            grant.stored_slots = max(slots, grant.stored_slots or 0)
         grant.is_stored_count_certain = False
         until = datetime.fromtimestamp(now, UTC) + self._lease
         record = record.with_holder(self._worker_id, slots, until)
@@ -382,8 +389,8 @@ class Grants:
     def note_write(self, request: LimitRequest, write: LimitWrite, now: float) -> None:
         """Record the slots and starts that a write has gained."""
         grant = self._grants[request.key]
-        grant.stored = write.slots
-        grant.write = write.record.write
+        grant.stored_slots = write.slots
+        grant.write_id = write.record.write
         grant.is_stored_count_certain = write.lease_lapse_count == self.lease_lapse_count
         if write.starts:
             grant.starts = list(write.starts)
@@ -400,8 +407,9 @@ class Grants:
         if request.limit is None:
             grant.idle_since = now
             grant.unused_start = 0.0
-            if not (grant.used or grant.slots):
-                grant.stored = None  # no heartbeat names it, so it lapses even if the write failed
+            if not (grant.used_slots or grant.slots):
+                # No heartbeat names it, so it lapses even if the write failed.
+                grant.stored_slots = None
         elif pause:
             grant.ask_for_starts_at = now + pause
 
@@ -410,7 +418,8 @@ class Grants:
     def release_idle_slots(self, now: float, *, at_once: bool) -> list[LimitRequest]:
         """Return the requests that give back unused slots and starts, and forget unused keys."""
         if now >= self._purge_at:
-            self._closed = {key: each for key, each in self._closed.items() if each.until > now}
+            verdicts = self._closed_keys.items()
+            self._closed_keys = {key: verdict for key, verdict in verdicts if verdict.until > now}
             self._purge_at = now + 60
         requests = []
         for key, idle_at in self.release_times(now).items():
@@ -434,13 +443,13 @@ class Grants:
         for key, grant in self._grants.items():
             if grant.is_busy:
                 continue
-            is_in_line = grant.stored == 0 and grant.is_stored_count_certain
+            is_in_line = grant.stored_slots == 0 and grant.is_stored_count_certain
             if grant.has_unused_slots_or_starts and not is_in_line:
                 last_start = grant.starts[-1] + RESERVED_START_VALID_SECONDS if grant.starts else 0
                 times[key] = max(grant.idle_since + max(kept_for, self._write_seconds), last_start)
-            elif grant.used:
+            elif grant.used_slots:
                 times[key] = math.inf
-            elif not is_in_line and key in self._closed and now < self._closed[key].until:
+            elif not is_in_line and key in self._closed_keys and now < self._closed_keys[key].until:
                 times[key] = now
             else:
                 last_need = max(

@@ -38,7 +38,7 @@ class Peeks:
     next_page: PageRequest | None = None
     request_count: int = 1
     _since: float = 0.0
-    _listed: dict[str, Listed] = field(factory=dict)
+    _listed_by_key: dict[str, Listed] = field(factory=dict)
     """The entries in the range of this peek, by key."""
     _last_keys: frozenset[str] = frozenset()
     """The keys in the range of the last peek that was completed."""
@@ -61,7 +61,7 @@ class Peeks:
         self._since = max(self.begun_at, polled_at, now - MAX_PEEK_SECONDS) - PEEK_OVERLAP_SECONDS
         self.begun_at = now
         self.request_count = 0
-        self._listed = {}
+        self._listed_by_key = {}
         self.next_page = self._page_after("", limit)
         return self.next_page
 
@@ -69,9 +69,9 @@ class Peeks:
         """Take a page of keys. After the last page, queue the new entries and return them."""
         self.request_count += 1
         for listed in page:
-            due = keys.due_time_of(listed.key)
-            if due is not None and self._since <= due <= self._until:
-                self._listed[listed.key] = listed
+            due_at = keys.due_time_of(listed.key)
+            if due_at is not None and self._since <= due_at <= self._until:
+                self._listed_by_key[listed.key] = listed
         if self.next_page and len(page) >= self.next_page.limit:
             self._advance(page)
         else:
@@ -96,14 +96,15 @@ class Peeks:
         return PageRequest(after, limit, due_between=(self._since, self._until))
 
     def _queue_new_entries(self, now: float) -> list[ListedEntry]:
-        found = []
-        for key, listed in self._listed.items():
+        new_entries = []
+        for key, listed in self._listed_by_key.items():
             if key in self._last_keys or key in self._table.rows:
                 continue
             if entry := keys.parse_entry(key):
-                found.append(ListedEntry(entry, listed.modified))
-        found.sort(key=lambda each: each.entry.position)
-        for new in found:
-            self._table.offer(Candidate.listed(new.entry, new.modified, self.begun_at), now)
-        self._last_keys = frozenset(self._listed)
-        return found
+                new_entries.append(ListedEntry(entry, listed.modified))
+        new_entries.sort(key=lambda new_entry: new_entry.entry.position)
+        for new_entry in new_entries:
+            candidate = Candidate.listed(new_entry.entry, new_entry.modified, self.begun_at)
+            self._table.offer(candidate, now)
+        self._last_keys = frozenset(self._listed_by_key)
+        return new_entries

@@ -64,32 +64,36 @@ class FleetPosition:
         if self.size == 1:
             return polled_at + min(max(pause, FLEET_POLL_INTERVAL_SECONDS), poll_max)
         rounds = max(round(poll_max / (self.size * FLEET_POLL_INTERVAL_SECONDS)), 1)
-        length = poll_max / rounds
-        part = self.rank / self.size
-        idle_round = round(part * (rounds - 1))
-        idle = _next_periodic_time(polled_at, poll_max, (part + idle_round) * length)
-        busy = _next_periodic_time(polled_at + max(pause - length, 0), length, part * length)
-        return min(idle, busy)
+        round_seconds = poll_max / rounds
+        fraction = self.rank / self.size
+        idle_round = round(fraction * (rounds - 1))
+        idle_phase = (fraction + idle_round) * round_seconds
+        idle_turn_at = _next_periodic_time(polled_at, poll_max, idle_phase)
+        earliest_at = polled_at + max(pause - round_seconds, 0)
+        busy_turn_at = _next_periodic_time(earliest_at, round_seconds, fraction * round_seconds)
+        return min(idle_turn_at, busy_turn_at)
 
 
 def _next_periodic_time(moment: float, period: float, phase: float) -> float:
     return ((moment + 0.001 - phase) // period + 1) * period + phase
 
 
-def _watches(own: WorkerRecord, task_type: str, others: Collection[WorkerRecord]) -> Iterable[int]:
+def _watches(
+    own_record: WorkerRecord, task_type: str, other_records: Collection[WorkerRecord]
+) -> Iterable[int]:
     """Return the watches of a round that a worker keeps for a task type.
 
     Its workers take one each, by seniority, and the newest takes any that are left. So a worker
     that joins moves nobody's watch, and none is missed while the others don't know of it yet.
     """
     are_senior = [
-        (other.started_at, other.id) < (own.started_at, own.id)
-        for other in others
-        if task_type in other.task_types and other.poll_max == own.poll_max
+        (record.started_at, record.id) < (own_record.started_at, own_record.id)
+        for record in other_records
+        if task_type in record.task_types and record.poll_max == own_record.poll_max
     ]
     rank = sum(are_senior)
-    left = range(rank, WATCHES_PER_ROUND)
-    return left if all(are_senior) else left[:1]
+    open_watches = range(rank, WATCHES_PER_ROUND)
+    return open_watches if all(are_senior) else open_watches[:1]
 
 
 @define
@@ -130,44 +134,49 @@ class Roster:
         self.read_at = now
 
     def update(
-        self, types: Collection[str], live: Collection[WorkerRecord] | None, now: float
+        self, types: Collection[str], live_records: Collection[WorkerRecord] | None, now: float
     ) -> bool:
-        """Replace the other workers' records with `live`, or keep them if `live` is None.
+        """Replace the other workers' records, or keep them if `live_records` is None.
 
         Return whether this worker's share of any task type has changed.
         """
         self.read_at = now
         self.is_needed = False
         self.is_stale = False
-        if live is not None:
-            self.records = {each.id: each for each in live if each.id != self._worker_id}
+        if live_records is not None:
+            self.records = {each.id: each for each in live_records if each.id != self._worker_id}
         peers = [each for each in self.records.values() if {*types} & {*each.task_types}]
-        before = self._position_by_type
+        previous_positions = self._position_by_type
         positions = {}
-        for name in types:
-            ids = [each.id for each in peers if name in each.task_types and each.takes_turns]
-            positions[name] = FleetPosition(
-                len(ids) + 1, sum(each < self._worker_id for each in ids)
-            )
+        for task_type in types:
+            ids = [each.id for each in peers if task_type in each.task_types and each.takes_turns]
+            positions[task_type] = self._position_among(ids)
         self.peers = frozenset(peer.id for peer in peers)
         self._position_by_type = positions
-        served = (name for each in self.records.values() for name in each.task_types)
-        self._workers_per_type = Counter(served)
-        rank = sum(each < self._worker_id for each in self.records)
-        self._position_among_all_workers = FleetPosition(len(self.records) + 1, rank)
-        return positions != before
+        served_types = (name for record in self.records.values() for name in record.task_types)
+        self._workers_per_type = Counter(served_types)
+        self._position_among_all_workers = self._position_among(self.records)
+        return positions != previous_positions
 
-    def divide_watches(self, own: WorkerRecord) -> None:
+    def _position_among(self, other_ids: Collection[str]) -> FleetPosition:
+        rank = sum(other_id < self._worker_id for other_id in other_ids)
+        return FleetPosition(len(other_ids) + 1, rank)
+
+    def divide_watches(self, own_record: WorkerRecord) -> None:
         """Choose this worker's watches, given its record as its peers see it."""
-        others = self.records.values()
-        types = own.task_types or [""]
-        self._watches = {each for name in types for each in _watches(own, name, others)}
+        other_records = self.records.values()
+        watches: set[int] = set()
+        for task_type in own_record.task_types or [""]:
+            watches.update(_watches(own_record, task_type, other_records))
+        self._watches = watches
 
     def next_watch(self, polled_at: float, poll_max: float) -> float:
         """Return when this worker polls next if nobody rings."""
         period = WATCHES_PER_ROUND * poll_max
-        watches = (_next_periodic_time(polled_at, period, n * poll_max) for n in self._watches)
-        return min(watches, default=polled_at + period)
+        watch_times = (
+            _next_periodic_time(polled_at, period, watch * poll_max) for watch in self._watches
+        )
+        return min(watch_times, default=polled_at + period)
 
     def expiry_rank(self, entry: Entry) -> int:
         """Return how many workers get their turn to expire a late batch before this worker.
@@ -177,8 +186,8 @@ class Roster:
         """
         if position := self._position_by_type.get(entry.task_type):
             return position.expiry_rank(entry.batch_id)
-        serving = self._workers_per_type[entry.task_type]
-        return serving + self._position_among_all_workers.expiry_rank(entry.batch_id)
+        serving_workers = self._workers_per_type[entry.task_type]
+        return serving_workers + self._position_among_all_workers.expiry_rank(entry.batch_id)
 
     def owns(self, entry: Entry) -> bool:
         """Return whether an entry is in this worker's share."""

@@ -8,12 +8,7 @@ from collections.abc import Collection, Mapping
 
 from buquet.core.model import Task
 from buquet.handlers.handler import Handler
-from buquet.worker.jobs import (
-    MAX_RESULT_WRITE_DELAY_SECONDS,
-    PREFETCHED_WORK_SECONDS,
-    Claim,
-    must_run_alone,
-)
+from buquet.worker.jobs import MAX_RESULT_WRITE_DELAY_SECONDS, PREFETCHED_WORK_SECONDS, Claim
 from buquet.worker.messages import Candidate, MayStartVerdict, WaitReason, is_paused
 from buquet.worker.scheduler.grants import Grants
 from buquet.worker.scheduler.ready_queue import DEADLINE_RISK_MARGIN_SECONDS, OccupiedSeconds
@@ -35,7 +30,7 @@ class Rules:
     ) -> None:
         self.handlers: Mapping[str, Handler] = {}
         """The handlers by kind. A Django function is added when a task first names it."""
-        self.paused: frozenset[str] = frozenset()
+        self.paused_names: frozenset[str] = frozenset()
         self.claims: Collection[Claim] = ()
         """The claims that run on a thread, or wait for one."""
         self._running_seconds: defaultdict[str, float] = defaultdict(float)  # by kind
@@ -56,8 +51,8 @@ class Rules:
         limit: str = "",
         *,
         is_waiting: bool = False,
-        ending: Collection[Claim] = (),
-        reading: Collection[Candidate] = (),
+        ending_claims: Collection[Claim] = (),
+        batches_being_read: Collection[Candidate] = (),
         at: float | None = None,
     ) -> MayStartVerdict:
         """Return whether a due task may start, and if not, why and until when.
@@ -66,31 +61,33 @@ class Rules:
             kind: the task's kind.
             limit: the key of its shared limit, if it has one.
             is_waiting: whether it waits for dependencies.
-            ending: claims that end with the write that would claim it, and leave it their room.
-            reading: batches that other threads are reading. Each needs room for one task.
+            ending_claims: those that end with the write that would claim it, and leave it room.
+            batches_being_read: those that other threads are reading. Each needs room for one task.
             at: the time that its claim will carry, if that is not the present.
         """
         if is_waiting:
             return MayStartVerdict(WaitReason.DEPENDENCIES, is_long_wait=True)
-        if self.paused and is_paused(kind, self.paused, self.handlers):
+        if self.paused_names and is_paused(kind, self.paused_names, self.handlers):
             return MayStartVerdict(WaitReason.PAUSED, is_long_wait=True)
         if kind not in self.handlers and kind.partition(" ")[0] not in self.handlers:
             return MayStartVerdict(WaitReason.NO_HANDLER, is_long_wait=True)
         verdict = _UNLIMITED
         if limit:
-            freed = [each.limit for each in ending].count(limit)
-            needed = [each.limit for each in reading].count(limit)
-            verdict = self._grants.verdict(limit, at or self._now, freed, needed)
+            freed_room = [each.limit for each in ending_claims].count(limit)
+            needed_room = [each.limit for each in batches_being_read].count(limit)
+            verdict = self._grants.verdict(limit, at or self._now, freed_room, needed_room)
             if verdict.reason:
                 return verdict
-        local = self.local_limit(kind) if self._local_limits else None
-        if local:
-            freed = sum(self.local_limit(each.kind) is local for each in ending)
-            needed = sum(self.local_limit(each.kind) is local for each in reading)
-            room = local.room(self._monotonic, freed) - needed
+        local_limit = self.local_limit(kind) if self._local_limits else None
+        if local_limit:
+            freed_room = sum(self.local_limit(claim.kind) is local_limit for claim in ending_claims)
+            needed_room = sum(
+                self.local_limit(batch.kind) is local_limit for batch in batches_being_read
+            )
+            room = local_limit.room(self._monotonic, freed_room) - needed_room
             if room <= 0:
                 return MayStartVerdict(
-                    WaitReason.LOCAL_LIMIT, self._now + local.opens_in(self._monotonic)
+                    WaitReason.LOCAL_LIMIT, self._now + local_limit.opens_in(self._monotonic)
                 )
             verdict = MayStartVerdict(room=min(room, verdict.room))
         may_claim = self._may_claim and not self._exclusive_task_id
@@ -131,10 +128,10 @@ class Rules:
         mean = self._usage.durations.get(kind, 1.0)  # a second for a kind that has not run yet
         return max(mean, self._running_seconds.get(kind, 0) / self._threads)
 
-    def prefetch_count(self, kind: str, left: int = 1) -> int:
-        """Return how many of the tasks `left` in a batch may be claimed before a thread is free."""
+    def prefetch_count(self, kind: str, due_tasks: int = 1) -> int:
+        """Return how many of a batch's due tasks may be claimed before a thread is free."""
         seconds = max(self._usage.durations.get(kind, math.inf), 1e-6)
-        is_large_remote_batch = self._is_remote and left > 2 * self._threads
+        is_large_remote_batch = self._is_remote and due_tasks > 2 * self._threads
         # With a task in reserve for each thread, one write carries the results of all threads.
         min_per_thread = 1 if is_large_remote_batch and self.is_brief(kind) else 0
         per_thread = int(min(PREFETCHED_WORK_SECONDS / seconds, MAX_PREFETCH_PER_THREAD))
@@ -159,12 +156,14 @@ class Rules:
         workers = self._roster.fleet_position(candidate.entry.task_type).size
         request_seconds = 0.1 if self._is_remote else 0.01  # for the whole batch
         seconds = self._expected_seconds(kind) + request_seconds / max(candidate.entry.count, 1)
-        local = self.local_limit(kind)
-        spacing = local.spacing(seconds) / workers if local else 0.0
+        local_limit = self.local_limit(kind)
+        spacing = local_limit.spacing(seconds) / workers if local_limit else 0.0
         handler = self.handlers.get(kind)
         if candidate.limit and handler and handler.limit:
-            shared = handler.limit
-            spacing = max(spacing, shared.spacing, seconds / (shared.concurrency or math.inf))
+            shared_limit = handler.limit
+            spacing = max(
+                spacing, shared_limit.spacing, seconds / (shared_limit.concurrency or math.inf)
+            )
         return OccupiedSeconds(seconds / self._threads / workers, spacing)
 
     # --- events
@@ -185,16 +184,19 @@ class Rules:
     def set_handlers(self, handlers: Mapping[str, Handler]) -> None:
         """Set the handlers, by kind, and derive their limits."""
         self.handlers = dict(handlers)
-        self._local_limits = {
-            kind: limit for kind, each in handlers.items() if (limit := self._usage.limit_of(each))
-        }
+        self._local_limits = {}
+        for kind, handler in handlers.items():
+            if limit := self._usage.limit_of(handler):
+                self._local_limits[kind] = limit
 
-    def count_against_local_limit(self, first: Task, count: int) -> None:
+    def count_against_local_limit(self, kind: str, count: int) -> None:
         """Count tasks of one kind against its per-process limit. A negative count is a refund."""
-        if local := self.local_limit(first.kind):
-            local.take(count, self._monotonic)
-        if count > 0:
-            self._exclusive_task_id = first.id if must_run_alone(first) else None
+        if local_limit := self.local_limit(kind):
+            local_limit.take(count, self._monotonic)
+
+    def run_alone(self, task: Task) -> None:
+        """Let no other task start until `end_attempt` is called for this one."""
+        self._exclusive_task_id = task.id
 
     def end_attempt(self, task: Task) -> None:
         """Let other tasks start again, if `task` had to run alone."""

@@ -54,8 +54,8 @@ class TableRow:
 class Lane:
     """The range of the index that a lane's candidates cover, and when the lane needs a refill."""
 
-    first: EntrySortKey | None = None
-    last: EntrySortKey | None = None
+    first_position: EntrySortKey | None = None
+    last_position: EntrySortKey | None = None
     """The index position of the lane's last due candidate, when the table was last arranged."""
     cut: EntrySortKey | None = None
     """The position from which the lane's entries may be missing from memory."""
@@ -78,7 +78,7 @@ class Lane:
         return 0 if self.reads_until_refill <= 0 else self.refill_needed_at
 
 
-class _CandidateReadyTime(NamedTuple):
+class _Alarm(NamedTuple):
     at: float
     key: str
 
@@ -93,7 +93,7 @@ class Table:
     def __init__(self, queue: ReadyQueue, roster: Roster, rules: Rules, late_after: float) -> None:
         self.rows: dict[str, TableRow] = {}
         self.lanes: defaultdict[LaneKey, Lane] = defaultdict(Lane)
-        self.dropped: OrderedDict[str, float] = OrderedDict()
+        self.dropped_until: OrderedDict[str, float] = OrderedDict()
         self.limits_of_cut_entries: dict[str, str] = {}
         """The limit keys that only a read revealed, for entries cut from a lane, by entry key."""
         self.waits_until = math.inf
@@ -102,10 +102,10 @@ class Table:
         self._roster = roster
         self._rules = rules
         self._late_after = late_after
-        self._by_limit: dict[str, dict[str, TableRow]] = {}
+        self._rows_by_limit: dict[str, dict[str, TableRow]] = {}
         self._hints: dict[str, str] = {}  # the digests of taken entries, by their keys
-        self._alarms: list[_CandidateReadyTime] = []  # a heap
-        self._trim_at = MAX_CANDIDATES
+        self._alarms: list[_Alarm] = []  # a heap
+        self._trim_at_size = MAX_CANDIDATES
 
     def add(self, candidate: Candidate, now: float) -> TableRow | None:
         """Add or replace a candidate, and return its row; None if it is not worth keeping.
@@ -116,13 +116,13 @@ class Table:
         entry = candidate.entry
         if candidate.is_unread and entry.key in self.limits_of_cut_entries:
             candidate = candidate._replace(limit=self.limits_of_cut_entries[entry.key])
-        if entry.key in self.dropped:
+        if entry.key in self.dropped_until:
             candidate = candidate._replace(was_dropped=True)
         was_known = entry.key in self.rows
         if was_known:
             self.remove(entry.key)
         row = self._classify(candidate, now)
-        if row is None or self.dropped.get(entry.key, 0) > now:
+        if row is None or self.dropped_until.get(entry.key, 0) > now:
             return None
         # Most lanes of a limit key last for one read, so they get a record only when arranged.
         lane = self.lanes.get(row.lane) if row.lane.limit else self.lanes[row.lane]
@@ -130,10 +130,10 @@ class Table:
         if was_known or not is_cut_off or row.lane is WAITING:
             self.rows[entry.key] = row
             if candidate.limit:
-                self._by_limit.setdefault(candidate.limit, {})[entry.key] = row
+                self._rows_by_limit.setdefault(candidate.limit, {})[entry.key] = row
             if candidate.is_fully_claimed:
                 self._hints[entry.key] = _hash_entry_key(entry.key)
-            if len(self.rows) > self._trim_at:
+            if len(self.rows) > self._trim_at_size:
                 self._trim(now)
         return row
 
@@ -152,10 +152,12 @@ class Table:
             return TableRow(candidate, LATE, not_before) if is_postponed else None
         if not (candidate.limit or self._rules.is_limited(kind)):
             return TableRow(candidate, LaneKey(entry.priority, ttl_class(candidate)), not_before)
-        name = LaneKey(entry.priority, ttl_class(candidate), kind, candidate.limit)
-        lane = self.lanes.get(name)
-        is_apart = self._rules.is_limit_key_in_use(candidate.limit) or (lane and lane.is_partial)
-        return TableRow(candidate, name if is_apart else name._replace(limit=""), not_before)
+        lane_key = LaneKey(entry.priority, ttl_class(candidate), kind, candidate.limit)
+        lane = self.lanes.get(lane_key)
+        is_key_in_use = self._rules.is_limit_key_in_use(candidate.limit)
+        if not (is_key_in_use or (lane and lane.is_partial)):
+            lane_key = lane_key._replace(limit="")
+        return TableRow(candidate, lane_key, not_before)
 
     def offer(self, candidate: Candidate, now: float) -> TableRow | None:
         """Add or replace a candidate, and queue it without waiting for `arrange`."""
@@ -173,7 +175,7 @@ class Table:
         if row.ready_at <= now:
             self._queue.push(row.candidate, row.lane, now)
         elif row.ready_at < math.inf:
-            heappush(self._alarms, _CandidateReadyTime(row.ready_at, row.candidate.entry.key))
+            heappush(self._alarms, _Alarm(row.ready_at, row.candidate.entry.key))
 
     def take(self, key: str) -> LaneKey:
         """Take a candidate out of the ready queue while its batch is read. Return its lane."""
@@ -197,9 +199,9 @@ class Table:
         self._queue.remove(key, row.lane)
         self._hints.pop(key, None)
         if limit := row.candidate.limit:
-            del self._by_limit[limit][key]
-            if not self._by_limit[limit]:
-                del self._by_limit[limit]
+            del self._rows_by_limit[limit][key]
+            if not self._rows_by_limit[limit]:
+                del self._rows_by_limit[limit]
 
     def remove_late(self) -> None:
         """Remove the candidates that are kept only to be expired."""
@@ -210,17 +212,17 @@ class Table:
         """Remove a candidate, and ignore its entry in listings until a bulk delete removes it."""
         self.remove(key)
         self.limits_of_cut_entries.pop(key, None)
-        self.dropped[key] = now + IGNORE_DROPPED_SECONDS
-        if len(self.dropped) > MAX_CANDIDATES:
-            self.dropped.popitem(last=False)
+        self.dropped_until[key] = now + IGNORE_DROPPED_SECONDS
+        if len(self.dropped_until) > MAX_CANDIDATES:
+            self.dropped_until.popitem(last=False)
 
     def reclassify(self, limit: str, now: float) -> None:
         """Move the candidates of a limit key to the lanes that match the key's new state."""
-        for row in tuple(self._by_limit.get(limit, {}).values()):
+        for row in tuple(self._rows_by_limit.get(limit, {}).values()):
             if row.is_being_read:
                 continue
-            new = self.offer(row.candidate, now)
-            has_moved = new and new.lane != row.lane
+            new_row = self.offer(row.candidate, now)
+            has_moved = new_row and new_row.lane != row.lane
             lane = self.lanes.get(row.lane)
             if has_moved and lane and lane.cut:
                 lane.reads_until_refill -= 1
@@ -239,31 +241,32 @@ class Table:
 
     def count_queued(self, limit: str) -> int:
         """Return how many tasks of a limit key are in the ready queue."""
-        rows = self._by_limit.get(limit, {})
+        rows = self._rows_by_limit.get(limit, {})
         return sum(row.candidate.tasks for key, row in rows.items() if key in self._queue)
 
     def burst_status(self, now: float) -> BurstStatus:
         """Return which tasks are due, in memory or among those that did not fit into it."""
-        held = (row.candidate for row in self.rows.values())
-        due = [each for each in held if each.tasks and (each.not_before <= now or each.waits_for)]
-        put_off = [each for each in due if self._is_put_off(each, now)]
-        cuts = (
-            lane.refill_needed_at if name is WAITING else self._opens_at(name)
-            for name, lane in self.lanes.items()
+        batches = (row.candidate for row in self.rows.values() if row.candidate.tasks)
+        due_batches = [each for each in batches if each.not_before <= now or each.waits_for]
+        put_off_batches = [each for each in due_batches if self._is_put_off(each, now)]
+        cut_opening_times = (
+            lane.refill_needed_at if lane_key is WAITING else self._opens_at(lane_key)
+            for lane_key, lane in self.lanes.items()
             if lane.cut
         )
+        is_cut_worth_waiting_for = any(at <= self.waits_until for at in cut_opening_times)
         return BurstStatus(
-            must_go_on=len(put_off) < len(due) or any(each <= self.waits_until for each in cuts),
-            put_off={each.entry.batch_id: each.tasks for each in put_off},
+            must_go_on=len(put_off_batches) < len(due_batches) or is_cut_worth_waiting_for,
+            put_off={each.entry.batch_id: each.tasks for each in put_off_batches},
         )
 
     def _is_put_off(self, candidate: Candidate, now: float) -> bool:
         opens_at = candidate.not_before if candidate.waits_for else self._opens_at(candidate)
         return self.waits_until < opens_at and now < candidate.deadline
 
-    def _opens_at(self, tasks: Candidate | LaneKey) -> float:
+    def _opens_at(self, batch_or_lane: Candidate | LaneKey) -> float:
         """Return when a rate allows the next start; 0 if no rate is in the way."""
-        opens_at = self._rules.verdict(tasks.kind, tasks.limit).opens_at
+        opens_at = self._rules.verdict(batch_or_lane.kind, batch_or_lane.limit).opens_at
         return opens_at if opens_at < math.inf else 0
 
     def reclassify_all(self, now: float) -> None:
@@ -276,9 +279,9 @@ class Table:
     def _reclassify_row(self, row: TableRow, now: float) -> None:
         if row.is_being_read:
             return
-        if new := self._classify(row.candidate, now):
-            row.lane = new.lane
-            row.ready_at = new.ready_at
+        if new_row := self._classify(row.candidate, now):
+            row.lane = new_row.lane
+            row.ready_at = new_row.ready_at
         else:
             self.remove(row.candidate.entry.key)
 
@@ -287,16 +290,15 @@ class Table:
         for row in tuple(self.rows.values()):
             if row.lane.kind or row.candidate.deadline <= now:  # only these change lanes with time
                 self._reclassify_row(row, now)
-        due = self._trim(now)
+        due_rows = self._trim(now)
         backlog = []
-        for name, lane in tuple(self.lanes.items()):
-            kept = [row.candidate for row in due.get(name, ())]
-            self._plan_refill(name, kept)
-            if kept and lane.cut and name is not WAITING:  # the last stands for those behind it
-                hidden = max(lane.tasks - sum(each.tasks for each in kept), 0)
-                kept[-1] = kept[-1]._replace(tasks=kept[-1].tasks + hidden)
-            if name is not LATE:
-                backlog += kept
+        for lane_key, lane in tuple(self.lanes.items()):
+            candidates = [row.candidate for row in due_rows.get(lane_key, ())]
+            self._plan_refill(lane_key, candidates)
+            if candidates and lane.cut and lane_key is not WAITING:
+                candidates = _with_hidden_tasks(candidates, lane)
+            if lane_key is not LATE:
+                backlog += candidates
         self._queue.assess_deadline_risk(backlog, self._rules.occupied_seconds, now)
         self._queue.remove_reorderable(now)
         self._alarms = []
@@ -304,45 +306,49 @@ class Table:
             if key not in self._queue:
                 self._enqueue(row, now)
 
-    def _plan_refill(self, name: LaneKey, kept: list[Candidate]) -> None:
-        lane = self.lanes[name]
+    def _plan_refill(self, lane_key: LaneKey, candidates: list[Candidate]) -> None:
+        lane = self.lanes[lane_key]
         roster = self._roster
-        own = sum(roster.owns(each.entry) for each in kept) if roster.peers else len(kept)
-        lane.first = kept[0].entry.position if kept else None
-        lane.last = kept[-1].entry.position if kept else None
-        peers_own_many = len(kept) - own > 4 * LISTING_COST_IN_READS
-        if not (kept or lane.is_partial):
-            del self.lanes[name]
-        elif name is not WAITING and (lane.is_partial or peers_own_many):
+        own_count = len(candidates)
+        if roster.peers:
+            own_count = sum(roster.owns(candidate.entry) for candidate in candidates)
+        lane.first_position = candidates[0].entry.position if candidates else None
+        lane.last_position = candidates[-1].entry.position if candidates else None
+        peers_own_many = len(candidates) - own_count > 4 * LISTING_COST_IN_READS
+        if not (candidates or lane.is_partial):
+            del self.lanes[lane_key]
+        elif lane_key is not WAITING and (lane.is_partial or peers_own_many):
             # Before the worker's share runs out: peers have taken much of the rest by then.
-            reads = min(max(own, LISTING_COST_IN_READS), len(kept))
+            reads = min(max(own_count, LISTING_COST_IN_READS), len(candidates))
             lane.reads_until_refill = min(lane.reads_until_refill, math.ceil(reads * 0.75))
         else:
             lane.reads_until_refill = math.inf
 
     def _trim(self, now: float) -> dict[LaneKey, list[TableRow]]:
         """Cut long lanes to fit in memory. Return each lane's due candidates, oldest first."""
-        due: defaultdict[LaneKey, list[TableRow]] = defaultdict(list)
+        due_rows: defaultdict[LaneKey, list[TableRow]] = defaultdict(list)
         for row in sorted(self.rows.values(), key=_position):
             if row.candidate.not_before <= now and not row.is_being_read:
-                due[row.lane].append(row)
-        waiting = self._trim_waiting(due.pop(WAITING, []), now)
+                due_rows[row.lane].append(row)
+        waiting_rows = self._trim_waiting(due_rows.pop(WAITING, []), now)
         # Each priority outweighs all lower ones, and room that a short lane leaves is passed on.
-        ranks = {priority: n for n, priority in enumerate(sorted({name.priority for name in due}))}
-        weights = {name: max(len(due), 2) ** ranks[name.priority] for name in due}
+        priorities = sorted({lane_key.priority for lane_key in due_rows})
+        ranks = {priority: rank for rank, priority in enumerate(priorities)}
+        base = max(len(due_rows), 2)
+        weights = {lane_key: base ** ranks[lane_key.priority] for lane_key in due_rows}
         room = MAX_CANDIDATES
-        parts = sum(weights.values())
-        for name in sorted(due, key=lambda name: len(due[name]) / weights[name]):
-            rows = due[name]
-            lane = self.lanes[name]
-            kept = max(room * weights[name] // parts, 1)
+        total_weight = sum(weights.values())
+        for lane_key in sorted(due_rows, key=lambda key: len(due_rows[key]) / weights[key]):
+            rows = due_rows[lane_key]
+            lane = self.lanes[lane_key]
+            lane_room = max(room * weights[lane_key] // total_weight, 1)
             lane.tasks = max(lane.tasks, len(rows))
-            while len(rows) > kept:
+            while len(rows) > lane_room:
                 self._cut(lane, rows.pop().candidate)
             room -= len(rows)
-            parts -= weights[name]
-        self._trim_at = len(self.rows) + MAX_CANDIDATES
-        return {**due, WAITING: waiting}
+            total_weight -= weights[lane_key]
+        self._trim_at_size = len(self.rows) + MAX_CANDIDATES
+        return {**due_rows, WAITING: waiting_rows}
 
     def _trim_waiting(self, rows: list[TableRow], now: float) -> list[TableRow]:
         """Shorten the `WAITING` lane to the candidates that can start or expire soonest."""
@@ -352,15 +358,15 @@ class Table:
             return rows
         lane.tasks = max(lane.tasks, len(rows))
         needed_at: dict[TableRow, float] = {}
-        ahead: defaultdict[str, float] = defaultdict(float)
+        seconds_ahead: defaultdict[str, float] = defaultdict(float)
         for row in sorted(rows, key=lambda row: -row.candidate.entry.priority):
             candidate = row.candidate
             # An entry that still shows a past deadline would be read again after each listing.
             if candidate.is_unread or (candidate.entry.expires or math.inf) > now:
                 # With a deadline it may be at risk, and go before the older ones of its key.
-                turn = f"{candidate.limit} {ttl_class(candidate)}"
-                needed_at[row] = min(row.ready_at + ahead[turn], candidate.deadline)
-                ahead[turn] += self._rules.occupied_seconds(candidate).limit
+                line = f"{candidate.limit} {ttl_class(candidate)}"
+                needed_at[row] = min(row.ready_at + seconds_ahead[line], candidate.deadline)
+                seconds_ahead[line] += self._rules.occupied_seconds(candidate).limit
         for row in sorted(needed_at, key=needed_at.__getitem__)[room:]:
             lane.refill_needed_at = min(lane.refill_needed_at, needed_at[row])
             self._cut(lane, row.candidate)
@@ -380,36 +386,38 @@ class Table:
 
         The lanes of limit keys are refilled together: they may be hundreds, in the same pages.
         """
-        due = [name for name, lane in self.lanes.items() if lane.refill_at <= now]
-        if any(name.limit for name in due):
-            due += [name for name, lane in self.lanes.items() if name.limit and lane.cut]
-        due = list(dict.fromkeys(due))
+        lane_keys = [lane_key for lane_key, lane in self.lanes.items() if lane.refill_at <= now]
+        if any(lane_key.limit for lane_key in lane_keys):
+            lane_keys += [key for key, lane in self.lanes.items() if key.limit and lane.cut]
+        lane_keys = list(dict.fromkeys(lane_keys))
         end: EntrySortKey = (now, "z")
-        since, until = end, (0.0, "")
-        for name in due:
-            lane = self.lanes[name]
-            first = lane.first if self._roster.peers else None  # only peers change what is kept
-            since = min(since, lane.cut or end, first or end)
-            until = max(until, end if lane.cut else lane.last or end)
+        since = end
+        until: EntrySortKey = (0.0, "")
+        for lane_key in lane_keys:
+            lane = self.lanes[lane_key]
+            # Only peers change what is kept.
+            front = lane.first_position if self._roster.peers else None
+            since = min(since, lane.cut or end, front or end)
+            until = max(until, end if lane.cut else lane.last_position or end)
             lane.cut = None
             lane.refill_needed_at = math.inf
             lane.is_refilling = True
-        return due, since, until
+        return lane_keys, since, until
 
     def increase_task_counts(self, tasks: Mapping[LaneKey, int]) -> None:
         """Raise each lane's task count to the number that a scan has found so far."""
-        for name, lane in self.lanes.items():
-            lane.tasks = max(lane.tasks, tasks.get(name, 0))
+        for lane_key, lane in self.lanes.items():
+            lane.tasks = max(lane.tasks, tasks.get(lane_key, 0))
 
     def update_lane_task_counts(self, tasks: Mapping[LaneKey, int], *, is_whole: bool) -> None:
         """Set each lane's task count from a scan if `is_whole`; otherwise add to the count."""
-        for name, lane in self.lanes.items():
-            lane.tasks = tasks.get(name, 0) + (0 if is_whole else lane.tasks)
+        for lane_key, lane in self.lanes.items():
+            lane.tasks = tasks.get(lane_key, 0) + (0 if is_whole else lane.tasks)
 
-    def end_refill(self, refilled: Collection[LaneKey], *, is_whole: bool) -> None:
+    def end_refill(self, refilled_lanes: Collection[LaneKey], *, is_whole: bool) -> None:
         """Record that a scan has refilled some lanes or, if `is_whole`, listed all entries."""
-        for name, lane in self.lanes.items():
-            if name in refilled or (is_whole and not lane.is_partial):
+        for lane_key, lane in self.lanes.items():
+            if lane_key in refilled_lanes or (is_whole and not lane.is_partial):
                 lane.reads_until_refill = math.inf
                 lane.is_refilling = False
 
@@ -441,23 +449,32 @@ class Table:
         if not hints:
             return
         digests = set(hints.split(" ", MAX_CLAIM_HINTS))
-        shortened: set[LaneKey] = set()
+        shortened_lanes: set[LaneKey] = set()
         for key, row in tuple(self.rows.items()):
             candidate = row.candidate
             if candidate.is_unread and row.ready_at <= now and _hash_entry_key(key) in digests:
-                taken = candidate._replace(not_before=until, is_fully_claimed=True, is_unread=False)
-                self.offer(taken, now)
-                shortened.add(row.lane)
-        if shortened:
-            self._refill_before_empty(shortened)
+                taken_batch = candidate._replace(
+                    not_before=until, is_fully_claimed=True, is_unread=False
+                )
+                self.offer(taken_batch, now)
+                shortened_lanes.add(row.lane)
+        if shortened_lanes:
+            self._refill_before_empty(shortened_lanes)
 
-    def _refill_before_empty(self, names: Collection[LaneKey]) -> None:
+    def _refill_before_empty(self, lane_keys: Collection[LaneKey]) -> None:
         """Keep the refill of a cut lane from waiting for more reads than it has candidates."""
-        queued = Counter(row.lane for key, row in self.rows.items() if key in self._queue)
-        for name in names:
-            lane = self.lanes.get(name)
-            if lane and lane.cut and name is not WAITING:
-                lane.reads_until_refill = min(lane.reads_until_refill, queued[name])
+        queued_counts = Counter(row.lane for key, row in self.rows.items() if key in self._queue)
+        for lane_key in lane_keys:
+            lane = self.lanes.get(lane_key)
+            if lane and lane.cut and lane_key is not WAITING:
+                lane.reads_until_refill = min(lane.reads_until_refill, queued_counts[lane_key])
+
+
+def _with_hidden_tasks(candidates: list[Candidate], lane: Lane) -> list[Candidate]:
+    """Return the candidates of a cut lane, with the tasks beyond the cut added to the last."""
+    hidden_tasks = max(lane.tasks - sum(each.tasks for each in candidates), 0)
+    last_candidate = candidates[-1]
+    return [*candidates[:-1], last_candidate._replace(tasks=last_candidate.tasks + hidden_tasks)]
 
 
 def ttl_class(candidate: Candidate) -> int:

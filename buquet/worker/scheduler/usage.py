@@ -18,13 +18,14 @@ class LocalLimit:
     def __init__(self, concurrency: int | None, rate: Rate | None) -> None:
         self._concurrency = concurrency or math.inf
         self._spacing = rate.seconds / rate.count if rate else 0.0
-        self._tokens = self._burst = rate.count if rate else math.inf
+        self._max_tokens = rate.count if rate else math.inf
+        self._tokens = self._max_tokens
         self._counted_at = -math.inf
         self._claims = 0
 
-    def room(self, now: float, ending: int = 0) -> int:
-        """Return how many tasks may be claimed, in a write that ends `ending` other claims."""
-        return int(min(self._concurrency - self._claims + ending, self._tokens_at(now)))
+    def room(self, now: float, ending_count: int = 0) -> int:
+        """Return how many tasks may be claimed, in a write that ends some other claims."""
+        return int(min(self._concurrency - self._claims + ending_count, self._tokens_at(now)))
 
     def opens_in(self, now: float) -> float:
         """Return in how many seconds a spent rate allows a claim. Infinite if it is not spent."""
@@ -46,8 +47,8 @@ class LocalLimit:
         self._claims -= 1
 
     def _tokens_at(self, now: float) -> float:
-        new = (now - self._counted_at) / self._spacing if self._spacing else 0
-        return min(self._tokens + new, self._burst)
+        new_tokens = (now - self._counted_at) / self._spacing if self._spacing else 0
+        return min(self._tokens + new_tokens, self._max_tokens)
 
 
 class Usage:
@@ -66,5 +67,7 @@ class Usage:
         """Return a handler's per-process limit, if it has one. Its aliases and queues share it."""
         if handler.concurrency is None and handler.rate is None:
             return None
-        declared = handler.original or handler
-        return self._limits.setdefault(declared, LocalLimit(handler.concurrency, handler.rate))
+        declared_handler = handler.original or handler
+        return self._limits.setdefault(
+            declared_handler, LocalLimit(handler.concurrency, handler.rate)
+        )

@@ -31,7 +31,7 @@ def _(close, grants, key, reason, until, now):
 
 @wrap("priority", "a freed slot counts only for its own batch", f"{SCHEDULER}.reserve")
 def _(reserve, scheduler, *rest, **options):
-    return reserve(altered(scheduler, "first", lambda ending: scheduler.first()), *rest, **options)
+    return reserve(altered(scheduler, "first", lambda _claims: scheduler.first()), *rest, **options)
 
 
 @wrap(

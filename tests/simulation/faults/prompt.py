@@ -102,7 +102,7 @@ add(
 # --- urgent tasks beside a backlog
 
 PACE = "worker.scheduler.pace.Pace"
-FAIRNESS = "worker.scheduler.fairness.Fairness"
+QUOTA = "worker.scheduler.old_task_quota.OldTaskQuota"
 
 add(
     "priority",
@@ -122,8 +122,8 @@ add(
     "worker.scheduler.peeks.PEEK_OVERLAP_SECONDS",
     -0.2,
 )
-add("crowded", "old tasks get every fourth start", f"{FAIRNESS}.shares_threads", returns(False))
-add("starved", "old tasks keep no thread", f"{FAIRNESS}.room_for_old", returns(0))
+add("crowded", "old tasks get every fourth start", f"{QUOTA}.shares_threads", returns(False))
+add("starved", "old tasks keep no thread", f"{QUOTA}.room_for_old", returns(0))
 
 # --- expiry
 

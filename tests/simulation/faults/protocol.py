@@ -398,7 +398,7 @@ def _(next_turn_to_poll, position, *arguments):
 
 @wrap("G2", "a worker does not hear that a task type was resumed", f"{SCHEDULER}.pauses_read")
 def _(pauses_read, scheduler, paused, **options):
-    pauses_read(scheduler, {*scheduler._rules.paused, *paused}, **options)
+    pauses_read(scheduler, {*scheduler._rules.paused_names, *paused}, **options)
 
 
 add("pause", "a pause is not obeyed", "worker.scheduler.rules.is_paused", returns(False))

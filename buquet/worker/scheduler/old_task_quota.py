@@ -26,75 +26,76 @@ TOLERATED_DEBT_SECONDS = 2.0
 class _ThreadUse:
     """A worker's threads, as the old tasks of one kind and priority see them."""
 
-    shared: int
+    shared_threads: int
     """The threads to divide. Those of higher priorities are left out. So are those of far longer
     old tasks, or two long imports would starve all mails."""
-    running_old: int = 0
-    unstarted_old: int = 0
+    running_old_tasks: int = 0
+    unstarted_old_tasks: int = 0
 
 
 @define(eq=False)
-class Fairness:
+class OldTaskQuota:
     """What a worker owes its old tasks, and how many threads they have."""
 
     _threads: int
     _rules: Rules
     _jumps: int = 0
     _owed_seconds: float = 0.0
-    _old_reads: set[str] = field(factory=set)  # the keys of their entries, as in the next
-    _urgent_reads: set[str] = field(factory=set)
-    _old_reserved: int = 0
+    _old_read_keys: set[str] = field(factory=set)
+    _urgent_read_keys: set[str] = field(factory=set)
+    _reserved_old_tasks: int = 0
     _urgent_claims: int = 0
 
-    def may_jump(self, urgent: Candidate, oldest: Candidate) -> bool:
+    def may_jump(self, urgent_batch: Candidate, oldest_batch: Candidate) -> bool:
         """Return whether an urgent batch goes before the oldest batch of its priority."""
         owes_start = self._jumps >= URGENT_PER_OLD
-        if not self.shares_threads(urgent, oldest.kind, oldest.limit):
+        if not self.shares_threads(urgent_batch, oldest_batch.kind, oldest_batch.limit):
             return not owes_start
         if not (owes_start or self._owes_time):
             return True
-        use = self._thread_use(oldest.kind, oldest.entry.priority)
-        if use.shared <= 1 and not owes_start:  # owed time would take all that urgent tasks have
-            return True
-        return self.room_for_old(oldest.kind, oldest.entry.priority) <= 0
+        use = self._thread_use(oldest_batch.kind, oldest_batch.entry.priority)
+        if use.shared_threads <= 1 and not owes_start:
+            return True  # owed time would take all that urgent tasks have
+        return self.room_for_old(oldest_batch.kind, oldest_batch.entry.priority) <= 0
 
     @property
     def _owes_time(self) -> bool:
         return self._owed_seconds > TOLERATED_DEBT_SECONDS
 
-    def shares_threads(self, urgent: Candidate, kind: str, limit: str) -> bool:
+    def shares_threads(self, urgent_batch: Candidate, kind: str, limit: str) -> bool:
         """Return whether threads can be divided between an urgent batch and old tasks of a kind.
 
         With one thread, or under the same limit, only starts can.
         """
         if self._threads == 1:
             return False
-        if limit and limit == urgent.limit:
+        if limit and limit == urgent_batch.limit:
             return False
         local_limit = self._rules.local_limit(kind)
-        return local_limit is None or local_limit is not self._rules.local_limit(urgent.kind)
+        return local_limit is None or local_limit is not self._rules.local_limit(urgent_batch.kind)
 
     def room_for_old(self, kind: str, priority: int) -> int:
         """Return how many more old tasks of a kind fit into their quarter of the threads."""
         use = self._thread_use(kind, priority)
-        share = math.ceil(use.shared / (URGENT_PER_OLD + 1))
+        quota = math.ceil(use.shared_threads / (URGENT_PER_OLD + 1))
         if self._owes_time and self._rules.is_brief(kind):
             # They make up for the threads that prefetched urgent tasks have taken.
-            share = max(share, use.shared // 2)
+            quota = max(quota, use.shared_threads // 2)
         tasks_per_thread = 1 + self._rules.prefetch_count(kind) // self._threads
-        return (share - use.running_old) * tasks_per_thread - use.unstarted_old
+        return (quota - use.running_old_tasks) * tasks_per_thread - use.unstarted_old_tasks
 
     def _thread_use(self, kind: str, priority: int) -> _ThreadUse:
-        use = _ThreadUse(self._threads, unstarted_old=len(self._old_reads) + self._old_reserved)
+        use = _ThreadUse(self._threads)
+        use.unstarted_old_tasks = len(self._old_read_keys) + self._reserved_old_tasks
         for claim in self._rules.claims:
-            is_higher = claim.task.priority > priority
+            has_higher_priority = claim.task.priority > priority
             if claim.started_at is None:
-                if claim.is_old and not is_higher:
-                    use.unstarted_old += 1
-            elif is_higher or (claim.is_old and self._rules.far_outlasts(claim, kind)):
-                use.shared -= 1
+                if claim.is_old and not has_higher_priority:
+                    use.unstarted_old_tasks += 1
+            elif has_higher_priority or (claim.is_old and self._rules.far_outlasts(claim, kind)):
+                use.shared_threads -= 1
             elif claim.is_old:
-                use.running_old += 1
+                use.running_old_tasks += 1
         return use
 
     # --- events
@@ -113,8 +114,8 @@ class Fairness:
             self._owed_seconds += seconds / URGENT_PER_OLD
             return
         # Old tasks earn no credit, except against urgent tasks that run and are not yet counted.
-        uncounted = self._rules.running_urgent_seconds() if self._urgent_claims else 0.0
-        self._owed_seconds = max(self._owed_seconds - seconds, -uncounted / URGENT_PER_OLD)
+        uncounted_seconds = self._rules.running_urgent_seconds() if self._urgent_claims else 0.0
+        self._owed_seconds = max(self._owed_seconds - seconds, -uncounted_seconds / URGENT_PER_OLD)
 
     def count_urgent_claims(self, tasks: int) -> None:
         """Count urgent tasks from their claims until `count_time`."""
@@ -122,19 +123,19 @@ class Fairness:
 
     def begin_read(self, key: str, choice: Choice) -> None:
         """Record that a batch is being read. An old batch counts as one task meanwhile."""
-        reads = self._old_reads if choice.is_old else self._urgent_reads
-        reads.add(key)
+        read_keys = self._old_read_keys if choice.is_old else self._urgent_read_keys
+        read_keys.add(key)
 
     def begin_claim(self, key: str) -> bool:
         """Stop counting the read of a batch as a task. Return whether the batch is old."""
-        self._old_reads.discard(key)
-        return key not in self._urgent_reads
+        self._old_read_keys.discard(key)
+        return key not in self._urgent_read_keys
 
     def count_old_reservation(self, tasks: int) -> None:
         """Count old tasks while their claims are written. A negative count ends that."""
-        self._old_reserved += tasks
+        self._reserved_old_tasks += tasks
 
     def end_read(self, key: str) -> None:
         """Forget the read of a batch."""
-        self._old_reads.discard(key)
-        self._urgent_reads.discard(key)
+        self._old_read_keys.discard(key)
+        self._urgent_read_keys.discard(key)
