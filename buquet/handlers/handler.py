@@ -21,11 +21,12 @@ from buquet.core.iterables import as_tuple
 from buquet.core.model import Task
 from buquet.core.records import DEFAULT_QUEUE
 from buquet.errors import InvalidOptions, PermanentError, RetryableError, in_seconds
-from buquet.handlers import resolve
+from buquet.handlers import resolve, tenants
 from buquet.handlers.hooks import TaskHooks
 from buquet.handlers.limit import Limit, LimitKey, Rate, check_limit, limit_key_for, parse_rate
 from buquet.handlers.options import CommonOptions, SubmitOptions
 from buquet.handlers.parameters import Parameters, WholeInputParameters
+from buquet.handlers.per import Per
 from buquet.values import schemas
 from buquet.values.schemas import Validator
 
@@ -52,6 +53,10 @@ class HandlerOptions(SubmitOptions, total=False):
     `1000/d`."""
     limit: Limit | None
     """A limit that all workers share."""
+    fair: bool | str | Callable[..., object] | None
+    """Lets tenants take turns, so that the backlog of one holds up no other. It is the name of the
+    argument that has the tenant, or a function of the arguments. With True, the type is one
+    tenant."""
     isolate: bool
     """Whether attempts run in a child process, which can be killed."""
     forget_output: bool
@@ -144,7 +149,9 @@ class Handler:
         # Reading validates them.
         _ = self.concurrency, self.rate, self.aliases, self.queue_name, self.other_queues
         _ = self.forgets_output
-        check_limit(self.limit, self.function if self.takes_arguments else None)
+        function = self.function if self.takes_arguments else None
+        check_limit(self.limit, function)
+        tenants.check_fair(self.fair, function)
         if self.options.get("depends_on") is not None:
             raise InvalidOptions(
                 f"depends_on belongs to one submit: write {self.name}.using(depends_on=…)."
@@ -255,10 +262,32 @@ class Handler:
         """
         if limit.per is None:
             return LimitKey(limit)
-        given = self.parameters.arguments(
-            input if self.parameters.are_typed else payload.copy(input)
-        )
-        return limit_key_for(limit, limit.per, given, by_name=self.takes_arguments)
+        arguments = self._arguments(input)
+        return limit_key_for(limit, limit.per, arguments, by_name=self.takes_arguments)
+
+    @cached_property
+    def fair(self) -> bool | Per:
+        """What tells its tenants apart: see `HandlerOptions`."""
+        return cast(bool | Per, self._option("fair", usual=False))
+
+    @cached_property
+    def default_tenant(self) -> str:
+        """The tenant of its tasks if their arguments choose none; empty without `fair`."""
+        if self.fair is False:
+            return ""
+        return tenants.tenant_of_type((self.original or self).task_type)
+
+    def tenant_of(self, input: Any) -> str:
+        """Return the tenant of a task, or raise `InvalidOptions`. It is empty without `fair`."""
+        if isinstance(self.fair, bool):
+            return self.default_tenant
+        arguments = self._arguments(input)
+        return tenants.tenant_of_call(self.fair, arguments, by_name=self.takes_arguments)
+
+    def _arguments(self, input: Any) -> Any:
+        """Return arguments that user code may change, without harm to the input."""
+        parameters = self.parameters
+        return parameters.arguments(input if parameters.are_typed else payload.copy(input))
 
     def input_of(self, task: Task) -> Any:
         """Return a copy of a task's input.

@@ -5,20 +5,14 @@ from __future__ import annotations
 import hashlib
 import json
 import re
-from collections.abc import Callable, Mapping
-from datetime import date
-from decimal import Decimal
-from enum import Enum
-from pathlib import PurePath
+from collections.abc import Callable
 from typing import Any
-from uuid import UUID
 
 from attrs import field, frozen
 
 from buquet.errors import InvalidOptions
-from buquet.handlers.parameters import is_required
+from buquet.handlers.per import Per, as_text, is_missing, require_arguments, value_of
 from buquet.pickles import public
-from buquet.values.function import signature_of
 
 _RATE_PATTERN = re.compile(r"(\d{1,9})/([1-9]\d{0,5})?([smhd])", re.ASCII)
 _UNIT_SECONDS = {"s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
@@ -112,57 +106,20 @@ def check_limit(limit: object, function: Callable[..., Any] | None) -> None:
         return
     if not isinstance(limit, Limit):
         raise InvalidOptions(f"limit must be a Limit(name, concurrency=…, rate=…), not {limit!r}.")
-    if limit.per is None or function is None or _takes_kwargs(function):
-        return
-    known = signature_of(function).parameters
-    if isinstance(limit.per, str):
-        names = [limit.per]
-    else:
-        names = [name for name, it in signature_of(limit.per).parameters.items() if is_required(it)]
-    for name in names:
-        if name not in known:
-            raise InvalidOptions(
-                f"Limit {limit.name!r} is per {name!r}, which is not an argument of the task. "
-                f"Its arguments: {', '.join(known) or 'none'}."
-            )
+    if limit.per is not None and function is not None:
+        require_arguments(limit.per, function, f"Limit {limit.name!r} is per")
 
 
-def _takes_kwargs(function: Callable[..., Any]) -> bool:
-    parameters = signature_of(function).parameters.values()
-    return any(each.kind is each.VAR_KEYWORD for each in parameters)
-
-
-def limit_key_for(
-    limit: Limit, per: str | Callable[..., object], given: Any, *, by_name: bool
-) -> LimitKey:
+def limit_key_for(limit: Limit, per: Per, given: Any, *, by_name: bool) -> LimitKey:
     """Return `limit` together with a task's value of `per`, or raise `InvalidOptions`.
 
     `given` is the task's arguments if `by_name` is true, and otherwise its whole input.
     """
-    if isinstance(per, str) and not (isinstance(given, Mapping) and per in given):
+    if is_missing(per, given):
         raise InvalidOptions(f"Limit {limit.name!r} is per {per!r}, but this task has no {per!r}.")
     try:
-        if isinstance(per, str):
-            return LimitKey(limit, _key_text(given[per]))
-        if not by_name:
-            return LimitKey(limit, _key_text(per(given)))
-        wanted = given if _takes_kwargs(per) else signature_of(per).parameters
-        arguments = {name: each for name, each in given.items() if name in wanted}
-        return LimitKey(limit, _key_text(per(**arguments)))
+        return LimitKey(limit, as_text(value_of(per, given, by_name=by_name), "per"))
     except Exception as error:
         raise InvalidOptions(
             f"Limit {limit.name!r} has no key for this task: {error!r}."
         ) from error
-
-
-def _key_text(value: object) -> str:
-    """Return a value of a limit's `per` as text. A typed value and its JSON give the same."""
-    if isinstance(value, Enum):
-        return _key_text(value.value)
-    if isinstance(value, date):
-        return value.isoformat()
-    if isinstance(value, tuple | list):
-        return json.dumps(list(map(_key_text, value)), ensure_ascii=False)
-    if value is None or isinstance(value, str | int | float | UUID | Decimal | PurePath):
-        return str(value)
-    raise TypeError(f"per needs a string, a number or an id, not a {type(value).__name__}")

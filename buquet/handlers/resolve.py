@@ -29,6 +29,7 @@ OPTION_HINTS = {
     "queue": "Did you mean 'queue_name'?",
     "queue_name": "Write it in the function's decorator: @tasks.task(queue_name=…).",
     "other_queues": "It belongs to a function: write @tasks.task(other_queues=…).",
+    "fair": "It belongs to a function: write @tasks.task(fair=…).",
     "ignore_result": "Write forget_output in the function's decorator.",
     "forget_output": "It belongs to a function: write @tasks.task(forget_output=True).",
     "countdown": "Write delay.",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections import Counter
 from collections.abc import Callable, Iterator
 from datetime import timedelta
 from importlib import import_module
@@ -25,6 +26,7 @@ from buquet.client.schedule_sync import sync_schedules
 from buquet.contrib.django import get_queue, results, submit_on_commit, tasks
 from buquet.contrib.django.compat import BaseTaskBackend, InvalidTask
 from buquet.contrib.django.worker import make_worker
+from buquet.core import keys
 from buquet.core.iterables import read_iterators
 from buquet.testing import FakeClock, assert_submitted
 from tests.contrib.django_site.settings import BACKEND
@@ -146,6 +148,7 @@ def test_options_do_no_harm_under_a_backend_of_django(deploy: Deploy) -> None:
         ("tasks.options(rat='1/s'); task", TypeError, "Did you mean 'rate'"),
         ("tasks.options(concurrency=0); task", InvalidTask, "at least 1"),
         ("tasks.options(limit=Limit('a', rate='1/s', per='b')); task", InvalidTask, "per 'b'"),
+        ("tasks.options(fair='b'); task", InvalidTask, "fair of job needs 'b'"),
         ("task; tasks.options(rate='1/s')", ConfigurationError, "above Django's @task"),
         ("tasks.options(); tasks.periodic('@daily'); task", ConfigurationError, "would miss"),
         ("tasks.periodic('@daily', arguments={'a': 1}); task", TypeError, "'a'"),
@@ -205,6 +208,38 @@ def test_workers_share_a_limit_for_each_value(deploy: Deploy, buquet_queue: Queu
         make_worker().drain()
 
     assert sorted(each.output for each in buquet_queue.list("completed")) == ["north", "south"]
+
+
+def test_calls_have_their_tenants_by_a_function_or_by_the_site(
+    deploy: Deploy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(tasks, "handlers", {})
+    options = {"url": "memory:", "fair": "shop"}
+    with override_settings(TASKS={"default": MEMORY | {"OPTIONS": options}}):
+        jobs = deploy("""
+            @task
+            def sync(shop): ...
+
+            @tasks.options(fair="store")
+            @task(takes_context=True)
+            def ship(context, store): ...
+
+            @tasks.task
+            def count(shop): ...
+
+            @task
+            def misfit(store): ...
+        """)
+        jobs.sync.enqueue("north")
+        jobs.count.submit("north")
+        with transaction.atomic():
+            submit_on_commit(jobs.ship.prepare(store="north"))
+            submit_on_commit(jobs.sync.prepare("south"))
+        with pytest.raises(InvalidTask, match="fair of misfit needs 'shop'"):
+            jobs.misfit.enqueue("north")
+        entries = [keys.parse_entry(each.key) for each in get_queue().store.list(keys.READY)]
+
+    assert sorted(Counter(entry.tenant for entry in entries if entry).values()) == [1, 3]
 
 
 @pytest.mark.parametrize("backend", [MEMORY, IMMEDIATE], ids=["drained", "immediate"])

@@ -21,6 +21,7 @@ from buquet.errors import ConfigurationError, InvalidOptions, did_you_mean
 from buquet.handlers import resolve
 from buquet.handlers.handler import HANDLER_ONLY_OPTIONS
 from buquet.handlers.options import CommonOptions, SubmitOptions
+from buquet.handlers.tenants import check_fair
 from buquet.values.round_trip import evaluate_lazy_strings, warn_of_losses
 
 EXTRA_SUBMIT_OPTIONS = CommonOptions.__annotations__.keys() - {"priority", "schedule_at"}
@@ -126,6 +127,20 @@ def with_options(task: Task, options: Mapping[str, Any]) -> BuquetTask:
     return BuquetTask(options=getattr(task, "options", None), **given | read_iterators(options))
 
 
+def _check_site_fair(task: Task, backend: Any) -> None:
+    """Refuse a function that lacks the argument by which the site tells its tenants apart.
+
+    Django's `@task` is too early for this, since `@tasks.options` may yet override the default.
+    """
+    fair = getattr(backend, "handler_defaults", {}).get("fair")
+    if fair is None or "fair" in getattr(task, "options", {}):
+        return
+    try:
+        check_fair(fair, task.func)
+    except InvalidOptions as error:
+        raise InvalidTask(f"{error} Override OPTIONS with @tasks.options(fair=…).") from error
+
+
 def build_stored_call(
     task: Task, backend: Any, args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> tuple[str, Any, SubmitOptions]:
@@ -133,7 +148,9 @@ def build_stored_call(
 
     Raises:
         TypeError: if an argument is not JSON.
+        InvalidTask: if the site's `fair` does not fit the function.
     """
+    _check_site_fair(task, backend)
     if payload.has_only_json_types((args, kwargs)):
         args, kwargs = list(args), dict(kwargs)
     else:

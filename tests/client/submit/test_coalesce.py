@@ -19,6 +19,7 @@ from buquet import (
     SubmitUnclear,
     Task,
     TaskTimeout,
+    Worker,
     connect,
 )
 from buquet.concurrency.group_commit import PendingWrite
@@ -121,22 +122,24 @@ def test_each_has_its_own_options_and_comes_when_it_is_due(
     assert world.missing_entries() == set()
 
 
-def test_types_and_priorities_do_not_wait_for_each_other(
+def test_types_priorities_and_tenants_do_not_wait_for_each_other(
     world: World, store: Gated, queue: Queue
 ) -> None:
+    Worker(queue).task("ok", fair=lambda input: input == "other")(str)
     others: list[Callable[[], Task]] = [
         lambda: queue.submit("email", 1),
         lambda: queue.submit("ok", 2, priority=5),
+        lambda: queue.submit("ok", "other"),
     ]
-    with ThreadPoolExecutor(3) as pool:
+    with ThreadPoolExecutor(4) as pool:
         pool.submit(queue.submit, "ok", "first")
         assert store.is_reached.wait(DEADLINE)
         futures = [pool.submit(act) for act in others]
-        wait_until(lambda: store.submits == 3)
+        wait_until(lambda: store.submits == 4)
         store.gate.set()
 
-    assert [future.result().priority for future in futures] == [0, 5]
-    assert len(world.batches()) == 3
+    assert [future.result().priority for future in futures] == [0, 5, 0]
+    assert len(world.batches()) == 4
 
 
 def test_wrong_options_are_refused_before_anything_waits(world: World, queue: Queue) -> None:
