@@ -126,6 +126,13 @@ class Queue:
         """
         return register(hook, self.hooks.expired, "task")
 
+    def on_cancelled(self, hook: Hook) -> Hook:
+        """Call a function with each task that a write through this queue cancels, as `on_expired`.
+
+        A running task is only asked to stop, so its worker makes that write.
+        """
+        return register(hook, self.hooks.cancelled, "task")
+
     def middleware(self, surround: Hook) -> Hook:
         """Wrap each submit through this queue in a context manager.
 

@@ -121,6 +121,7 @@ class HookRunner(Forkable, AbstractContextManager[object]):
         self._by_loop = by_loop
         self._pending_by_loop: dict[SubmitScope, deque[Call]] = {}
         self.expired: list[Hook] = []
+        self.cancelled: list[Hook] = []
         self.contexts: list[Callable[[], AbstractContextManager[object]]] = []
         """Factories of the context managers around each hook call, such as a site's app context."""
         self._pending: deque[Call] = deque()

@@ -110,6 +110,8 @@ class Reporter:
             calls += calls_of(reporter.failed + own.failed, task)
         elif event == "expired":
             calls += calls_of(self._hooks.expired + own.expired, task)
+        elif event == "cancelled":
+            calls += calls_of(self._hooks.cancelled + own.cancelled, task)
         return calls
 
     def _registry_hooks(self, task: Task, author: TaskHooks) -> TaskHooks:

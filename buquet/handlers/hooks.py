@@ -34,6 +34,7 @@ class TaskHooks:
     failed: list[Hook] = field(factory=list)
     error: list[Hook] = field(factory=list)
     expired: list[Hook] = field(factory=list)
+    cancelled: list[Hook] = field(factory=list)
     handlers: Mapping[str, Handler] = field(factory=dict)
     """The worker's handlers, by task type. Empty for a registry."""
     worker: object = field(factory=object)
@@ -94,6 +95,10 @@ class HookDecorators:
     def on_expired(self, hook: Function) -> Function:
         """Call a function with each task whose status this process changes to `expired`."""
         return register(hook, self._task_hooks.expired, "task")
+
+    def on_cancelled(self, hook: Function) -> Function:
+        """Call a function with each task whose status this process changes to `cancelled`."""
+        return register(hook, self._task_hooks.cancelled, "task")
 
 
 def hooks_of(owner: HookDecorators) -> TaskHooks:

@@ -183,6 +183,7 @@ def in_memory(options: Mapping[str, Any]) -> dict[str, Any]:
 def copy_hooks(source: Queue, target: Queue) -> None:
     """Give a queue the hooks and middleware of the one that it replaces."""
     prepend_missing_hooks(source.hooks.expired, target.hooks.expired)
+    prepend_missing_hooks(source.hooks.cancelled, target.hooks.cancelled)
     prepend_missing_hooks(source.intake.middleware, target.intake.middleware)
     known = target.reporter.failure_hook_sets
     known += [each for each in source.reporter.failure_hook_sets if each not in known]

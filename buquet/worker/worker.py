@@ -205,6 +205,12 @@ class Worker(HookDecorators):
             self.queue.on_expired(hook)
         return hook
 
+    def on_cancelled(self, hook: _Function) -> _Function:
+        """Call a function with each task that a write of this process cancels."""
+        if hook not in self.queue.hooks.cancelled:  # workers on one queue may share it
+            self.queue.on_cancelled(hook)
+        return hook
+
     @property
     def task_types(self) -> tuple[str, ...]:
         """The task types that it serves."""

@@ -98,6 +98,7 @@ class Scene:
         for name in ("success", "retry", "failed", "error"):
             getattr(worker, f"on_{name}")(partial(self.note, f"on_{name}"))
         worker.on_expired(self.note_expiry)
+        worker.on_cancelled(self.note_cancel)
         return worker
 
     def note(self, hook, task, *_):
@@ -105,6 +106,9 @@ class Scene:
 
     def note_expiry(self, task):
         self.note("on_expired", task)
+
+    def note_cancel(self, task):
+        self.note("on_cancelled", task)
 
     def note_signal(self, task_result, **_):
         self.signals.append((task_result.id, sys.exception()))
@@ -134,6 +138,10 @@ class Scene:
 
     def parent(self):
         self.options["depends_on"] = [self.queue.submit("parent").id]
+
+    def failing_parent(self):
+        self.worker.task("parent")(lambda _: self.give_up())
+        self.parent()
 
     def cancel_parent(self):
         self.queue.cancel(*self.options["depends_on"])
@@ -169,8 +177,14 @@ class Scene:
         self.sweep()
 
     def cancel(self):
-        with suppress(CannotCancel):
+        with suppress(CannotCancel, StoreUnavailable, StoreUnclear):
             self.queue.cancel(self.task.id)
+
+    def cancel_many(self):
+        self.queue.cancel_many([self.task.id])
+
+    def cancel_by_type(self):
+        self.queue.cancel_by_type(self.task.task_type)
 
     def expire(self):
         self.queue.mark_expired(self.task.id)
@@ -402,29 +416,35 @@ TABLE = [
     End(
         "cancelled",
         "it never ran",
-        "",
+        "on_cancelled",
         [f"INFO {QUEUE}"],
         False,
         {
             "submit cancel cancel": "cancel",
+            "submit cancel_many cancel_many": "cancel",
+            "submit cancel_by_type": "cancel",
+            "submit unclear cancel cancel": "cancel",
             "parent submit cancel_parent": "cascade",
+            "failing_parent submit drain": "cascade",
+            "failing_parent submit run": "cascade",
         },
     ),
     End(
         "cancelled",
         "the handler accepted the request, or rescheduled",
-        "",
+        "on_cancelled",
         [f"INFO {RUN}"],
         True,
         {
             "submit drain:cancel,give_in": "accept_cancel",
+            "submit run:cancel,give_in": "accept_cancel",
             "submit drain:cancel,postpone": "reschedule",
         },
     ),
     End(
         "cancelled",
         "an attempt failed after the request",
-        "on_error",
+        "on_error on_cancelled",
         [f"WARNING {RUNNER}", f"INFO {RUN}"],
         True,
         {
@@ -434,7 +454,7 @@ TABLE = [
     End(
         "cancelled",
         "between attempts, or its worker was lost",
-        "",
+        "on_cancelled",
         [f"INFO {QUEUE}"],
         True,
         {
@@ -445,7 +465,7 @@ TABLE = [
     End(
         "cancelled",
         "its only attempt was released or needed newer code",
-        "",
+        "on_cancelled",
         [f"INFO {RUN}"],
         False,
         {
@@ -558,6 +578,7 @@ def test_an_end_is_reported_once(scene, end, script, caplog):
         for each in caplog.records
         if each.name.startswith("buquet")
         and (getattr(each, "task_id", None) == task.id or each.levelname == "ERROR")
+        and getattr(each, "task_type", None) != "parent"
     ]
     assert [
         f"{each.levelname} {each.name.removeprefix('buquet.')}" for each in records
@@ -602,7 +623,7 @@ def test_the_table_has_a_script_for_each_way_to_end():
 def test_the_table_and_the_rules_of_the_manual_cover_each_end():
     manual = (Path(__file__).parents[2] / "docs/workers.md").read_text()
     section = manual.partition("### What each end reports")[2].partition("\n## ")[0]
-    rows = re.findall(r"^\| `(\w+)` \| (?:`(\w+)`|none) \| (\w+) \|$", section, re.MULTILINE)
+    rows = re.findall(r"^\| `(\w+)` \| `(\w+)` \| (\w+) \|$", section, re.MULTILINE)
     shown = {status: (hook.split(), level) for status, hook, level in rows}
     *ends, archived = TABLE
 

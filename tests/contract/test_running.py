@@ -107,8 +107,9 @@ def test_a_timeout_ends_an_attempt(app):
 @over(run=RUN)
 def test_a_late_task_expires_and_a_cancelled_one_never_starts(app):
     app.deploy()
-    expired = []
+    expired, cancelled = [], []
     app.worker.on_expired(lambda task: expired.append(task.id))
+    app.worker.on_cancelled(lambda task: cancelled.append(task.id))
     app.queue.pause(app.name)
     late = app.submit(ttl=timedelta(milliseconds=1))
     timely, unwanted = app.submit(ttl=HOUR), app.submit()
@@ -119,7 +120,7 @@ def test_a_late_task_expires_and_a_cancelled_one_never_starts(app):
 
     assert [task.status for task in tasks] == ["expired", "completed", "cancelled"]
     assert [task.attempt for task in tasks] == [0, 1, 0]
-    assert expired == [late.id]
+    assert (expired, cancelled) == ([late.id], [unwanted.id])
 
 
 @over(run=RUN)

@@ -53,6 +53,10 @@ def in_view():
 def tell(task):
     print("too late:", task.id)
 
+@tasks.on_cancelled
+def tell_of_cancel(task):
+    print("unwanted:", task.id)
+
 urlpatterns = []
 """
 
@@ -162,7 +166,22 @@ def test_workers_children_sweeps_and_commands_see_the_same_site(manage, tmp_path
 
         late = queue.submit("in_view", {}, ttl_seconds=0)
         assert f"too late: {late.id}" in manage("buquet", "sweep")
+        unwanted = queue.submit("in_view", {})
+        assert manage("buquet", "cancel", unwanted.id).count(f"unwanted: {unwanted.id}") == 1
     assert [path.name for path in tmp_path.glob("*.db")] == ["own.db"]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("manage", [DJANGO], ids=["django"], indirect=True)
+def test_a_command_without_checks_tells_of_the_runs_that_it_cancels(manage, tmp_path):
+    with connect(path=tmp_path / "own.db") as queue:
+        soon = queue.now() + timedelta(minutes=2)
+        queue.schedules.save("daily", "in_view", {}, every=86400, starts_at=soon)
+        [run] = queue.list()
+
+    output = manage("buquet_schedule", "disable", "daily", "--skip-checks")
+
+    assert output.count(f"unwanted: {run.id}") == 1
 
 
 URL = "__import__('os').environ.get('BUQUET_URL', 'sqlite:///own.db')"

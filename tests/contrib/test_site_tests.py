@@ -109,6 +109,9 @@ class TestHooks(SimpleTestCase):
         task = thumbnail.using(delay=60).submit(1)
         get_queue().mark_expired(task.id)
         assert (task.headers, len(hooks.expired)) == ({"stamps": "x"}, 1)
+        hooks.cancelled.clear()
+        get_queue().cancel(thumbnail.using(delay=60).submit(1).id)
+        assert len(hooks.cancelled) == 1
         get_queue().middleware(hooks.stamp)
         assert thumbnail.submit(1).headers == {"stamps": "xx"}
 
@@ -166,6 +169,8 @@ from buquet.contrib.django import get_queue
 
 expired = []
 get_queue().on_expired(expired.append)
+cancelled = []
+get_queue().on_cancelled(cancelled.append)
 
 
 @get_queue().middleware

@@ -9,10 +9,11 @@ from typing import Any
 
 import pytest
 
-from buquet import Task
+from buquet import Registry, Task, Worker, connect
 from buquet.clock import SystemClock
 from buquet.errors import TaskTimeout
 from buquet.events.hooks import HookRunner
+from buquet.testing import FakeClock
 from tests.support.helpers import World
 
 RAISED = [ValueError, SystemExit, asyncio.CancelledError, GeneratorExit]
@@ -123,3 +124,38 @@ def _in_thread(act: Callable[[], Any]) -> Any:
     thread.start()
     thread.join(10)
     return found[0] if found else "the thread hangs or died"
+
+
+@pytest.mark.parametrize("immediate", [False, True, "eager"])
+def test_a_cancel_tells_the_queue_and_the_registry_of_the_task_and_its_dependent(immediate):
+    queue, tasks, told = connect("memory:", immediate=immediate), Registry(), []
+    job = tasks.task("job")(lambda: None)
+    Worker(queue, tasks)
+    queue.on_cancelled(lambda task: told.append(("queue", task.id)))
+    tasks.on_cancelled(lambda task: told.append(("registry", task.id)))
+    queue.pause()
+    first = job.submit()
+    second = job.using(depends_on=first).submit()
+
+    queue.cancel(first.id)
+
+    assert told == [(who, task.id) for task in (first, second) for who in ("queue", "registry")]
+
+
+def test_a_starting_worker_tells_of_the_runs_of_a_schedule_that_it_changes():
+    queue, told = connect("memory:", clock=FakeClock()), []
+
+    def deploy(every):
+        tasks = Registry()
+        tasks.periodic(every=every)(tasks.task("job")(lambda: None))
+        tasks.on_cancelled(lambda task: told.append((every, task.id)))
+        worker = Worker(queue, tasks, check=False)
+        worker.on_startup(lambda: told.append((every, "up")))
+        queue.intake.handlers.maps[1:] = [tasks.handlers]  # as in a new process
+        worker.run(burst=True)
+
+    deploy(120)
+    [planned] = queue.list("pending")
+    deploy(3600)
+
+    assert told == [(120, "up"), (3600, planned.id), (3600, "up")]

@@ -41,7 +41,7 @@ NOT_PLAIN = [
     partial(partial(generator)),
     Caller(),
 ]
-HOOKS = ["on_startup", "on_shutdown", "on_success", "on_error", "on_expired"]
+HOOKS = ["on_startup", "on_shutdown", "on_success", "on_error", "on_expired", "on_cancelled"]
 
 
 @pytest.fixture

@@ -52,8 +52,8 @@ all count as the first of them."""
 _non_test_hooks_by_backend: dict[str, dict[str, list[Hook]]] = defaultdict(
     lambda: defaultdict(list)
 )
-"""The hooks registered outside tests, by backend alias and then "expired" or "middleware". Queues
-that are opened in tests inherit them."""
+"""The hooks registered outside tests, by backend alias and then "expired", "cancelled" or
+"middleware". Queues that are opened in tests inherit them."""
 _settings_override_count = 0
 """How many test overrides of `TASKS` or `BASE_DIR` are in force."""
 _lock = threading.RLock()
@@ -61,7 +61,7 @@ renew_lock_after_fork(sys.modules[__name__], threading.RLock)
 
 
 class _TestAwareHookList(list[Any]):
-    """A queue's list of expiry hooks or of middleware.
+    """A queue's list of hooks or of middleware.
 
     A hook that is added in a test lasts only for that test. Any other is also recorded for the
     site, so that the queues of later tests inherit it.
@@ -104,6 +104,7 @@ def open_queue(options: Mapping[str, Any], alias: str = DEFAULT_ALIAS) -> Queue:
         if is_new:
             aliases = _backend_aliases_by_queue[queue] = set()
             queue.hooks.expired = _TestAwareHookList(queue.hooks.expired, "expired", aliases)
+            queue.hooks.cancelled = _TestAwareHookList(queue.hooks.cancelled, "cancelled", aliases)
             queue.intake.middleware = _TestAwareHookList(
                 queue.intake.middleware, "middleware", aliases
             )
@@ -113,6 +114,7 @@ def open_queue(options: Mapping[str, Any], alias: str = DEFAULT_ALIAS) -> Queue:
         if is_test_run:
             inherited = _non_test_hooks_by_backend[alias]
             sandbox.prepend_missing_hooks(inherited["expired"], queue.hooks.expired)
+            sandbox.prepend_missing_hooks(inherited["cancelled"], queue.hooks.cancelled)
             sandbox.prepend_missing_hooks(inherited["middleware"], queue.intake.middleware)
         if is_new:
             queue_opened.send(None, queue=queue)

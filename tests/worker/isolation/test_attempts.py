@@ -80,7 +80,8 @@ def test_middleware_and_submits(queue: Queue, worker: Worker) -> None:
 def test_a_handler_reports_progress_and_learns_of_a_cancel_and_of_a_lost_lease(
     queue: Queue, worker: Worker
 ) -> None:
-    task = app.wait.submit()
+    task, told = app.wait.submit(), []
+    worker.on_cancelled(told.append)
     with at_work(worker):
         wait_until(lambda: queue.progress(task.id))
         assert queue.progress(task.id).text == "half"
@@ -93,6 +94,7 @@ def test_a_handler_reports_progress_and_learns_of_a_cancel_and_of_a_lost_lease(
         assert len(set(app.notes("pids"))) == 1, "the cancel has cost the child"
         worker._run.claims.lose_lease()
         wait_until(lambda: app.notes("lease_lost") == [1])
+    assert [each.id for each in told] == [task.id]
 
 
 def test_what_a_startup_hook_starts_lasts_as_long_as_the_child(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Any
 
 from django.core.management.base import CommandError, CommandParser
@@ -52,6 +53,8 @@ class Command(QueueCommand):
             for deleted in sync_schedules(queue, declarations, prune=options["prune"]).deleted:
                 self.stderr.write(f"{deleted}: deleted")
         elif action in SCHEDULE_ACTIONS:
+            with suppress(Exception):  # a module that only workers can import must not prevent it
+                load_site()  # for the hooks of the runs that it cancels
             getattr(queue.schedules, action)(name)
         if action != "list" and not options["verbosity"]:
             return
