@@ -109,6 +109,11 @@ class SystemClock:
 class _SystemEvent(threading.Event):
     """A `threading.Event` that accepts any timeout, even centuries."""
 
+    def __init__(self) -> None:
+        super().__init__()
+        # Reentrant, since a signal handler that stops a worker may have interrupted `wait`.
+        self._cond = threading.Condition(threading.RLock())
+
     def wait(self, timeout: float | None = None) -> bool:
         return super().wait(None if timeout is None else min(timeout, threading.TIMEOUT_MAX))
 

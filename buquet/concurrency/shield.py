@@ -56,6 +56,11 @@ class Shield:
         if waiting is not None:
             raise waiting
 
+    @property
+    def is_entered(self) -> bool:
+        """Whether its thread is inside it, and so may hold locks."""
+        return self._depth > 0
+
     def current_frame(self) -> FrameType | None:
         """Return the frame in which this shield's thread is now. Call this in another thread."""
         if self._greenlet is None:

@@ -91,6 +91,8 @@ submit_scope: ContextVar[SubmitScope | None] = ContextVar("buquet_loop", default
 
 _is_worker_thread = ContextVar("buquet_worker_thread", default=False)
 
+_is_in_hook = ContextVar("buquet_in_hook", default=False)
+
 
 @contextmanager
 def as_worker_thread() -> Iterator[None]:
@@ -107,6 +109,11 @@ def has_caller() -> bool:
     if submit_scope.get():
         return True
     return current_task.get() is None and not _is_worker_thread.get()
+
+
+def is_in_handler_or_hook() -> bool:
+    """Return whether the caller is code for which a stopping worker may have to wait."""
+    return current_task.get() is not None or _is_in_hook.get() or _is_worker_thread.get()
 
 
 class HookRunner(Forkable, AbstractContextManager[object]):
@@ -206,6 +213,7 @@ class HookRunner(Forkable, AbstractContextManager[object]):
         Each argument that is a `Task` is copied first, so that the hook can't change the original.
         """
         with ExitStack() as stack:
+            stack.callback(_is_in_hook.reset, _is_in_hook.set(True))
             stack.callback(flush_output)
             for context in tuple(self.contexts):
                 stack.enter_context(context())

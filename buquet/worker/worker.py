@@ -42,6 +42,7 @@ from buquet.worker.execute.processes import importing, refuse_threads_patched_by
 from buquet.worker.handlers import HandlerRegistry
 from buquet.worker.report import RunReport
 from buquet.worker.run.run import Run, retry_until_available
+from buquet.worker.run_ends import RunEnds
 from buquet.worker.settings import (
     DEFAULT_GRACE,
     DEFAULT_LEASE,
@@ -147,6 +148,7 @@ class Worker(HookDecorators):
         """In immediate mode, the startup hooks that have been called."""
         self._run_lock = threading.Lock()
         self._background: Background | None = None
+        self._run_ends = RunEnds()
 
     @property
     def id(self) -> str:
@@ -296,17 +298,19 @@ class Worker(HookDecorators):
                 if not self._stop.is_set() and self._is_running():
                     return
                 earlier.wait()
-            if not self._run_lock.locked():  # a stop that no run has used was for an earlier one
+            is_in_run = self._run_lock.locked() and os.getpid() == self._pid  # a fork copies it
+            if not is_in_run:  # a stop that no run has used was for an earlier one
                 self._stop.clear()
             self._background = Background(self.run, self.stop)
-            self._background.start(partial(self._is_running, other_than=self._run))
+            with self._run_ends.under_way():
+                self._background.start(partial(self._is_running, other_than=self._run))
 
     def _is_running(self, *, other_than: Run | Drain | None = None) -> bool:
         """Return whether a run is past its startup. A forked child inherits one that seems so."""
         run = self._run
         return run is not other_than and isinstance(run, Run) and run.is_stoppable
 
-    def stop(self, *, at_once: bool = False) -> None:
+    def stop(self, *, at_once: bool = False, wait: bool = False) -> None:
         """Claim nothing more. `run` returns when the running tasks have finished.
 
         If called before `run`, the next `run` returns at once. Between two bursts it does nothing,
@@ -314,12 +318,17 @@ class Worker(HookDecorators):
 
         Args:
             at_once: do not wait for running tasks, but release them.
+            wait: return only once the results are stored and the shutdown hooks have run. It has
+                no effect in a handler, a hook, or a signal handler that interrupts `run`, `start`
+                or a write to the queue, since the worker may be waiting for those.
         """
         self._stop.set()
         if isinstance(self._run, Run):
             self._run.timer.wake()
             if at_once:
                 self._run.threads.skip_grace()
+        if wait:
+            self._run_ends.wait()
 
     def run(self, *, burst: bool = False, max_time: Duration | None = None) -> RunReport:
         """Run tasks until `stop` is called, or SIGTERM or SIGINT comes (on the main thread).
@@ -350,7 +359,8 @@ class Worker(HookDecorators):
         if burst and self._has_ended_burst:
             self._stop.clear()
         self._has_ended_burst = False
-        return self._run_until(self.queue.store.clock.monotonic() + seconds, burst=burst)
+        with self._run_ends.under_way():
+            return self._run_until(self.queue.store.clock.monotonic() + seconds, burst=burst)
 
     def _run_until(self, ends_at: float, *, burst: bool) -> RunReport:
         """Run until `ends_at` at the latest, in monotonic seconds."""

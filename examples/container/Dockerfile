@@ -12,7 +12,7 @@ RUN pip install --no-cache-dir /src
 WORKDIR /app
 COPY examples/container/tasks.py .
 
-RUN useradd app
+RUN useradd --create-home app
 USER app
 
 HEALTHCHECK --start-period=60s CMD test -n "$(find /tmp/buquet -mmin -2)"

@@ -3,7 +3,6 @@
 import os
 import re
 import shlex
-import shutil
 import subprocess
 import sys
 from contextlib import closing
@@ -16,6 +15,7 @@ import yaml
 from buquet import connect
 from tests.docs.reading import ROOT, blocks
 from tests.integration.processes import await_true
+from tests.support.s3_servers import free_ports
 
 PAGE = ROOT / "docs" / "one-machine.md"
 IN_CONTAINER = re.compile(r"^docker compose (?:run|exec) (?:-\S+ )*web ")
@@ -34,26 +34,24 @@ class Machine:
         self._folder = folder
         self._services = services
         self._running = []
+        [self._port] = free_ports(1)
         environment = os.environ | {
             "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
             "PYTHONPATH": str(ROOT),
             "HOME": str(folder),
-            "GUNICORN_CMD_ARGS": "--bind 127.0.0.1:0",
+            "GUNICORN_CMD_ARGS": f"--bind 127.0.0.1:{self._port}",
         }
         environment.pop("DJANGO_SETTINGS_MODULE", None)
         self._options = {"cwd": folder, "env": environment}
 
     def run(self, block):
         for line in block.splitlines():
-            command = IN_CONTAINER.sub("", line)
+            command = re.sub("/var/backups/.*", "saved.db", IN_CONTAINER.sub("", line))
             match command.split():
                 case ["docker", "compose", "up", *_]:
                     self._up()
                 case ["docker", "compose", "stop"]:
                     self._stop()
-                case ["docker", "compose", "cp", source, *_]:
-                    source = self._folder / source.removeprefix("web:/app/")
-                    shutil.copy(source, self._folder / "saved.db")
                 case _:
                     assert not command.startswith("docker")
                     subprocess.run(["sh", "-c", command], check=True, timeout=60, **self._options)
@@ -62,6 +60,9 @@ class Machine:
         if not self._running:  # the files don't change in between
             for service in self._services.values():
                 self._running.append(psutil.Popen(shlex.split(service["command"]), **self._options))
+            if check := self._services["web"].get("healthcheck"):
+                test = check["test"].replace("localhost:8000", f"127.0.0.1:{self._port}")
+                await_true(lambda: subprocess.call(["sh", "-c", test], **self._options) == 0, 60)
 
     def _stop(self):
         for process in self._running:
@@ -89,10 +90,12 @@ def add_the_code_of_the_page(folder, files):
 @pytest.mark.parametrize("place", ["beside", "inside"])
 def test_the_site_runs_tasks_mails_failures_and_is_restored(place, tmp_path):
     create, start, fail, back_up, restore, stop = blocks(PAGE, "sh")
-    services = yaml.safe_load(*blocks(PAGE, "yaml"))["services"]
+    compose, health_check = map(yaml.safe_load, blocks(PAGE, "yaml"))
+    services = compose["services"]
     files = {"mysite/settings.py": MAIL, "shop/tasks.py": ""}
     if place == "inside":
         del services["worker"]
+        services["web"] |= health_check
         files["mysite/wsgi.py"] = ""
 
     with closing(Machine(tmp_path, services)) as machine:

@@ -50,8 +50,7 @@ UWSGI = (
 # If a process is killed during a health check, uvicorn waits out that timeout before it replaces
 # the process or takes a signal. So the timeout must be well below that of the test.
 UVICORN = (
-    "python -m uvicorn on_django:asgi --port {port} --workers 2 --lifespan off "
-    "--timeout-worker-healthcheck 25"
+    "python -m uvicorn on_django:asgi --port {port} --workers 2 --timeout-worker-healthcheck 25"
 )
 RUNSERVER = "python on_django.py runserver 127.0.0.1:{port} --skip-checks"
 FLASK_FIRST, DJANGO, FLASK = ("flask", "django"), ("django", "django"), ("flask", "flask")
@@ -66,7 +65,7 @@ HOSTS = {
     "uwsgi-master": Host(f"{UWSGI} --processes 2", FLASK_FIRST),
     "uwsgi-lazy-apps": Host(f"{UWSGI} --enable-threads --lazy-apps", FLASK_FIRST),
     "uwsgi-daemonize2": Host(f"{UWSGI} --processes 2 --enable-threads --daemonize2 log"),
-    "uvicorn": Host(UVICORN, DJANGO),
+    "uvicorn": Host(f"{UVICORN} --lifespan off", DJANGO),
     "runserver": Host(RUNSERVER, DJANGO, True),
     "flask-run": Host("python -m flask --app on_flask run --reload --port {port}", FLASK, True),
 }
@@ -176,6 +175,19 @@ class Server:
         self._signal_master(signal.SIGTERM)
         await_true(lambda: not self._processes(), 60)
 
+    def stop_during_a_request(self):
+        """Send SIGTERM while the site is in `SLOW_VIEW`, and return that view's answer."""
+        with closing(HTTPConnection("127.0.0.1", self._port, timeout=60)) as connection:
+            connection.request("GET", "/slow")
+            await_true((self._folder / "asked").exists, 60)
+            self._started[-1].terminate()
+            await_true(lambda: "Waiting for connections" in (self._folder / "log").read_text(), 60)
+            (self._folder / "may-answer").touch()
+            response = connection.getresponse()
+            answer = response.status, response.read()
+        await_true(lambda: not self._processes(), 60)
+        return answer
+
     def _processes(self):
         """Return all of its processes. A daemon is nobody's child, but stays in the folder."""
         return [it for it in psutil.process_iter(["cwd"]) if it.info["cwd"] == str(self._folder)]
@@ -237,10 +249,12 @@ WITH_WORKER = {
     "gunicorn-django": Host(f"{GUNICORN} --workers 2", DJANGO),
     "gunicorn-django-preload": Host(f"{GUNICORN} --threads 4 {PRELOAD}", DJANGO),
     "gunicorn-flask-preload": Host(f"{GUNICORN} --threads 4 {PRELOAD}", FLASK),
+    "uvicorn": Host("python -m uvicorn asgi:application --port {port}", DJANGO),
+    "uvicorn-two": Host(UVICORN.replace("on_django:asgi", "asgi:application"), DJANGO),
     "runserver": HOSTS["runserver"],
     "flask-run": HOSTS["flask-run"],
 }
-"""The hosts of `worker.start()`. They serve a module `wsgi` with the manual's recipe."""
+"""The hosts of `worker.start()`. They serve a module `wsgi` or `asgi` with the manual's recipe."""
 
 OUTLASTING = """
 import os, time
@@ -260,18 +274,32 @@ worker.settings = attrs.evolve(worker.settings, on_ending=pathlib.Path("stopping
 """
 
 
-def write_recipe(folder, site, *, is_preloaded):
+SLOW_VIEW = """
+import on_django, pathlib, time
+
+def answer_late(_):
+    pathlib.Path("asked").touch()
+    while not pathlib.Path("may-answer").exists():
+        time.sleep(0.01)
+    return on_django.HttpResponse("late")
+
+on_django.urlpatterns.append(on_django.path("slow", answer_late))
+"""
+
+
+def write_recipe(folder, site):
     page = blocks(ROOT / "docs" / "one-machine.md", "python")
-    for_django, for_flask, for_forks = (block for block in page if "worker.start" in block)
+    for_django, for_uvicorn, for_flask = (block for block in page if "worker.st" in block)
     if site == "flask":
         shop = "from on_flask import application, buquet, buquet as registry\n"
         shop += "create_app = lambda: application"
         recipe = f"{for_flask}{NOTE_STOP}application = app"
     else:
         shop = "from buquet.contrib.django import tasks as registry"
-        start = for_forks if is_preloaded else "worker.start()"
-        recipe = "from on_django import application\nimport shop\n"
-        recipe += for_django.replace("worker.start()", NOTE_STOP + start)
+        shared = f"import shop\n{for_django}{NOTE_STOP}{SLOW_VIEW}"
+        recipe = f"from on_django import application\n{shared}"
+        asgi = f"from on_django import asgi as application\n{shared}{for_uvicorn}"
+        (folder / "asgi.py").write_text(asgi)
         settings = folder / "on_django.py"
         settings.write_text(settings.read_text().replace("{__name__}.app", "wsgi.app"))
         (folder / "manage.py").write_text("import on_django\non_django.execute_from_command_line()")
@@ -286,13 +314,13 @@ def test_each_serving_process_has_one_worker_whose_tasks_finish_at_a_stop(name, 
     host = host._replace(command=re.sub(r"on_\S+", "wsgi", command))
     folder = shutil.copytree(Path(__file__).with_name("shop"), tmp_path / "shop")
     (folder / "imports").mkdir()
-    write_recipe(folder, host.sites[0], is_preloaded="--preload" in command)
+    write_recipe(folder, host.sites[0])
     url = f"sqlite:///{tmp_path}/queue.db"
     env = os.environ | LIBRARIES | {"HOME": str(tmp_path), "BUQUET_URL": url}
 
     with closing(Server(host, host.sites[0], folder, env)) as server, connect(url) as queue:
         server.start()
-        serving = server.await_answers(1 if host.is_for_development else 2)
+        serving = server.await_answers(2 if "--workers 2" in command else 1)
         tasks = [queue.submit(kind, {}) for kind in ("plain", "isolated")]
         await_true(lambda: len(list(folder.glob("begun-*"))) == 2, 60)
         workers = {worker.id for worker in queue.workers()}
@@ -300,6 +328,8 @@ def test_each_serving_process_has_one_worker_whose_tasks_finish_at_a_stop(name, 
 
         if host.is_for_development:  # its only graceful stop: a reloader that ends kills its child
             server.reload()
+        elif "uvicorn" in command:
+            assert server.stop_during_a_request() == (200, b"late")
         else:
             server.stop()
 
@@ -332,3 +362,29 @@ def test_a_worker_refuses_a_thread_that_uwsgi_would_not_run(flags, tmp_path):
     )
 
     assert ("start uWSGI with --enable-threads" in done.stderr) == (not flags)
+
+
+ISOLATING = """
+import os, buquet
+
+worker = buquet.Worker(buquet.connect())
+worker.task("isolated", isolate=True)(os.path.basename)
+task = worker.queue.submit("isolated", "a/b")
+worker.run(burst=True)
+print("output:", worker.queue.get(task.id).output, flush=True)
+os._exit(0)
+"""
+
+
+def test_isolated_handlers_run_under_uwsgi_with_the_flag_of_the_manual(tmp_path):
+    require_uwsgi()
+    flags = re.findall(r"`(--[a-z-]+)`", (ROOT / "docs/one-machine.md").read_text())[-2:]
+    python = Path(shutil.which("uwsgi_python3")).with_name("python3")  # the one that it embeds
+    command = ["uwsgi_python3", "--socket", "socket", "--eval", ISOLATING, *flags, python]
+    env = os.environ | LIBRARIES | {"BUQUET_URL": "sqlite:///queue.db"}
+
+    done = subprocess.run(
+        command, cwd=tmp_path, env=env, capture_output=True, text=True, check=False, timeout=60
+    )
+
+    assert "output: b\n" in done.stderr

@@ -1,5 +1,6 @@
 """`worker.start()` runs a worker in the background, until it is stopped or the program ends."""
 
+import asyncio
 import os
 import signal
 import subprocess
@@ -8,7 +9,10 @@ import threading
 
 import pytest
 
-from buquet import ConfigurationError, PermanentError, Worker, connect
+from buquet import ConfigurationError, PermanentError, Registry, Worker, WorkerStopping, connect
+from buquet.client.schedules import Periodic
+from buquet.worker import worker as worker_module
+from buquet.worker.timer import Timer
 from tests.integration.processes import await_true
 
 
@@ -79,6 +83,126 @@ def test_a_later_failure_is_logged(worker, monkeypatch, caplog):
     with monkeypatch.context() as patch:
         patch.setattr(type(worker.queue.store), "list", lambda *_, **__: 1 / 0)
         await_true(lambda: "The worker has failed" in caplog.text)
+
+
+@pytest.mark.parametrize("how", ["start", "run"])
+def test_a_stop_can_wait_for_the_results_and_the_shutdown_hooks(worker, how):
+    begun, events = threading.Event(), []
+    worker.on_success(lambda _: events.append("success"))
+    worker.on_shutdown(lambda: events.append("down"))
+
+    @worker.task("outlast")
+    def outlast(_, context):
+        begun.set()
+        with pytest.raises(WorkerStopping):
+            await_true(context.raise_if_stopping)
+
+    task = worker.queue.submit("outlast")
+    threading.Thread(target=getattr(worker, how)).start()
+    assert begun.wait(30)
+
+    worker.stop(wait=True)
+
+    assert (events, worker.queue.workers()) == (["success", "down"], ())
+    assert worker.queue.get(task.id).status == "completed"
+
+
+def test_a_stop_does_not_wait_for_a_worker_that_is_not_running(worker):
+    worker.stop(wait=True)
+    worker.start()
+    worker.stop(wait=True)
+    worker.stop(wait=True)
+
+    assert worker.queue.workers() == ()
+
+
+@pytest.mark.parametrize("how", ["start", "run"])
+@pytest.mark.parametrize(
+    "place",
+    ["handler", "coroutine", "on_startup", "on_success", "on_expired", "on_shutdown", "schedules"],
+)
+def test_a_stop_does_not_wait_for_its_own_thread(how, place):
+    queue, tasks, returned = connect("memory:"), Registry(), []
+    worker = Worker(queue, tasks, threads=1, grace=3600)
+
+    def stop(*_):
+        worker.stop(wait=True)
+        returned.append(place)
+
+    steps = {"handler": stop, "coroutine": lambda: asyncio.run(asyncio.to_thread(stop))}
+    worker.task("job")(lambda _: steps.get(place, worker.stop)())
+    queue.submit("job", ttl=0 if place == "on_expired" else None)
+    if place == "schedules":  # several are saved in threads, which call the hook
+        for name in "ab":
+            queue.schedules.declare(Periodic(name, name, {}, {"every": 120}))
+            tasks.periodic(every=3600, name=name)(tasks.task(name)(lambda: None))
+        worker.on_cancelled(stop)
+    elif place not in steps:
+        getattr(worker, place)(stop)
+
+    getattr(worker, how)()
+    await_true(lambda: returned)
+    worker.stop(wait=True)
+
+    assert queue.workers() == ()
+
+
+@pytest.fixture
+def signal_to_stop(worker):
+    """Return a function that runs a signal handler, which stops the worker and asks to wait."""
+    before = signal.signal(signal.SIGUSR1, lambda *_: worker.stop(wait=True))
+    yield lambda: signal.raise_signal(signal.SIGUSR1)
+    signal.signal(signal.SIGUSR1, before)
+
+
+def test_a_signal_handler_does_not_wait_for_the_run_that_it_interrupts(
+    worker, signal_to_stop, monkeypatch
+):
+    def wait(timer, *_, **__):
+        with timer._woken._cond:  # as `Event.wait` holds it for a moment
+            signal_to_stop()
+
+    monkeypatch.setattr(Timer, "wait", wait)
+    worker.run()
+
+    assert worker.queue.workers() == ()
+
+
+def test_a_signal_handler_does_not_wait_for_the_start_that_it_interrupts(
+    worker, signal_to_stop, monkeypatch
+):
+    children = worker_module.ChildPool
+    monkeypatch.setattr(
+        worker_module, "ChildPool", lambda *parts: signal_to_stop() or children(*parts)
+    )
+
+    worker.start()
+
+    await_true(lambda: not worker._background.is_alive)
+
+
+def test_a_stop_does_not_wait_for_the_write_that_it_interrupts(tmp_path):
+    with connect(path=tmp_path / "queue.db") as queue:
+        worker, may_end = Worker(queue, threads=1), threading.Event()
+        worker.task("job")(lambda _: None)
+        worker.on_shutdown(may_end.wait)
+        worker.start()
+        returned = []
+
+        def interrupt(frame, event, function):  # as a signal handler would
+            if event == "c_return" and function.__name__ == "execute" and not returned:
+                worker.stop(wait=True)
+                returned.append(True)
+
+        sys.setprofile(interrupt)
+        try:
+            queue.submit("other")
+        finally:
+            sys.setprofile(None)
+            may_end.set()
+        worker.stop(wait=True)
+
+        assert (returned, queue.workers()) == ([True], ())
 
 
 JOBS = """
@@ -174,6 +298,7 @@ def test_ctrl_c_during_the_grace_period_releases_running_tasks(program):
 
 FORK = """
 if not os.fork():
+    worker.stop(wait=True)
     worker.start()
     sys.exit(len(worker.queue.workers()))
 assert os.waitstatus_to_exitcode(os.wait()[1]) == 2

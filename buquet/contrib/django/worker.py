@@ -140,11 +140,11 @@ class SiteWorker(Worker):
             Backlog(self.queue, rows_per_round=1).relay()
         return super().drain(**options)
 
-    def stop(self, *, at_once: bool = False) -> None:
+    def stop(self, *, at_once: bool = False, wait: bool = False) -> None:
         """Stop submitting outbox rows, and stop the worker as `Worker.stop` does."""
         if self._outbox_backlog:
             self._outbox_backlog.stopping.set()
-        super().stop(at_once=at_once)
+        super().stop(at_once=at_once, wait=wait)
 
 
 class _WorkerRegistry(Registry):
