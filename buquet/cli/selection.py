@@ -19,7 +19,7 @@ from buquet.cli.output import show
 from buquet.cli.session import Session
 from buquet.client.change.actions import Action
 from buquet.client.query.arguments import parse_input_filter
-from buquet.client.query.headers import parse_header_filter
+from buquet.client.query.headers import parse_headers
 from buquet.client.query.selection import Filters, Selection
 from buquet.client.query.spelling import spellings_to_try
 from buquet.client.queue import Queue
@@ -121,7 +121,7 @@ class Selector:
             "worker": self.worker,
             "error": self.error,
             "input": parse_input_filter(self.input, self.arguments or ()),
-            "with_headers": parse_header_filter(self.with_header or ()),
+            "with_headers": parse_headers(self.with_header or ()),
             "retrying": self.retrying or None,
             "waiting": self.waiting or None,
         }

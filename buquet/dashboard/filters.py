@@ -9,7 +9,7 @@ from fnmatch import fnmatchcase
 from attrs import fields_dict, frozen
 
 from buquet.client.query.arguments import parse_input_filter
-from buquet.client.query.headers import parse_header_filter
+from buquet.client.query.headers import parse_headers
 from buquet.client.query.selection import Filters, Selection
 from buquet.client.query.spelling import spellings_to_try
 from buquet.core.model import Task, TaskStatus
@@ -88,7 +88,7 @@ def selection(
         "input": parse_input_filter(
             chosen.get("input"), [chosen["arg"]] if "arg" in chosen else ()
         ),
-        "with_headers": parse_header_filter([chosen["header"]] if "header" in chosen else ()),
+        "with_headers": parse_headers([chosen["header"]] if "header" in chosen else ()),
         "error": chosen.get("error"),
         "worker": chosen.get("worker"),
         "retrying": only == "retrying" if only else None,

@@ -10,7 +10,6 @@ import pytest
 
 from buquet import Limit, Queue, Worker
 from buquet.cli.commands.stats import shared_limit_lines
-from buquet.cli.output.lists import SELECTABLE_FIELDS
 from buquet.client.query import tree
 from buquet.store import MemoryStore
 from buquet.testing import FaultyStore
@@ -38,7 +37,6 @@ def test_a_task_waits_for_what_was_typed_and_piped(cli: Cli, queue: Queue) -> No
     ]
     assert json.loads(cli("status", join, "--json").stdout)["dependencies"]["completed"] == 1
     assert set(cli("list", "--waiting", "--fields", "id").stdout.split()) == {join, last}
-    assert cli("list", "--fields", ",".join(SELECTABLE_FIELDS)).exit_code == 0
     backlog = queue.stats().unfinished["zip"]
     assert (backlog.ready, backlog.scheduled, backlog.waiting) == (0, 0, 1)
 

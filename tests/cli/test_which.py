@@ -1,4 +1,5 @@
 import json
+import re
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
@@ -11,6 +12,7 @@ from buquet.cli.commands import changes
 from buquet.testing import FakeClock
 from tests.cli.terminal import on_terminal, without_colours
 from tests.client.query.test_headers import TYPED
+from tests.docs.reading import ROOT
 
 Cli = Callable[..., Any]
 
@@ -246,6 +248,22 @@ def test_a_list_has_the_fields_that_are_asked_for(cli: Cli, failed: list[str]) -
     assert row[4] == '"Card refused"'
     assert list(told) == ["id", "last_error", "expires_at", "ended_at", "input"]
     assert (told["expires_at"], told["input"]) == (None, "Card refused")
+
+
+def test_every_field_of_the_manual_can_be_listed(cli: Cli, queue: Queue) -> None:
+    section = (ROOT / "docs/api.md").read_text().partition("\n## Task\n")[2].partition("\n## ")[0]
+    cells = re.findall(r"^\| (`.+?) \|", section, re.MULTILINE)
+    names = re.findall(r"`(\w+)`", "".join([*cells, section.partition("rarer fields")[2]]))
+    task = queue.submit("a", depends_on=queue.submit("b"))
+    queue.cancel(task.id, reason="wrong price")
+    asked = ("list", "--type", "a", "--fields", ",".join(names))
+
+    row = dict(zip(names, cli(*asked).stdout.rstrip("\n").split("\t"), strict=True))
+    (document,) = json.loads(cli(*asked, "--json").stdout)
+
+    assert list(document) == names
+    for fields in (row, document):
+        assert (fields["cancel_reason"], fields["outcome"]) == ("wrong price", "cancelled")
 
 
 def test_an_unknown_field_is_refused_with_a_suggestion(cli: Cli) -> None:

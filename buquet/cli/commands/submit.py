@@ -16,6 +16,7 @@ from buquet.cli import options, reading
 from buquet.cli.output import show
 from buquet.cli.selection import find_dependencies
 from buquet.cli.session import Call, Session
+from buquet.client.query.headers import parse_headers
 from buquet.client.queue import Queue
 from buquet.client.submit.build import MAX_BUFFERED_BYTES
 from buquet.core import payload, texts
@@ -47,6 +48,9 @@ def submit(  # noqa: PLR0913 -- a parameter for each flag
     forget_input: Annotated[
         str | None, options.option("completed|ended", "When to delete the input from the store.")
     ] = None,
+    header: Annotated[
+        list[str] | None, options.option("NAME=VALUE", "A header of the task. Repeatable.")
+    ] = None,
 ) -> None:
     """Submit a task and print its id.
 
@@ -60,6 +64,7 @@ def submit(  # noqa: PLR0913 -- a parameter for each flag
         unique=unique,
         on_dependency_failure=on_dependency_failure,
         forget_input=forget_input,
+        headers=parse_headers(header or ()),
     )
     if given_input == "-" and "-" in (depends_on or ()):
         raise InvalidOptions("Only one of --input and --depends-on can read stdin.")
@@ -132,7 +137,7 @@ _KEYWORD_AND_PARSER_BY_FIELD: dict[str, tuple[str, Callable[[str], Any]]] = {
 }
 """The optional fields of a line, each with its keyword for `Queue.submit` and its parser."""
 
-_VALID_LINE_FIELDS = ("type", "input", "depends_on", *_KEYWORD_AND_PARSER_BY_FIELD)
+_VALID_LINE_FIELDS = ("type", "input", "depends_on", "headers", *_KEYWORD_AND_PARSER_BY_FIELD)
 
 _TASK_INDEX_IN_ERROR = re.compile(r"^tasks\[0\](\.|: )")
 """Matches the `tasks[0]` with which `Queue.submit_many` starts an error message."""
@@ -280,4 +285,6 @@ def _parse_task(given: Any, find: Callable[[str], str]) -> Call:
         if not isinstance(ids, list):
             ids = [ids]
         found["depends_on"] = [find(str(typed)) for typed in ids]
+    if (headers := given.get("headers")) is not None:
+        found["headers"] = headers
     return given["type"], given.get("input"), cast(SubmitOptions, found)

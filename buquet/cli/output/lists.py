@@ -36,16 +36,20 @@ _DEFAULT_FIELDS_IF_PIPED = (
 """The fields that a list prints by default if stdout is a pipe. A Django task's function, or the
 queue that a call chose, is added at the end, so that the other columns keep their positions."""
 
-_INTERNAL_FIELDS = ("extra", "function", "needs", "cursor")
-
 SELECTABLE_FIELDS = (
-    *(each.name for each in fields(Task) if each.init and each.name not in _INTERNAL_FIELDS),
-    "ended_at",
+    *(each.name for each in fields(Task) if each.name != "extra"),
+    "batch_id",
     "name",
+    "declared_type",
+    "outcome",
+    "ended_at",
     "expiry_reason",
+    "cancel_reason",
     "depends_on",
     "is_waiting",
     "is_input_forgotten",
+    "history_omitted",
+    "shard",
 )
 """The valid names for `--fields`."""
 
@@ -181,7 +185,7 @@ def as_json(task: Task, names: Sequence[str] = ()) -> dict[str, Any]:
     if not names:
         return {name: value for name, value in document.items() if name not in _SENSITIVE_FIELDS}
     document["ended_at"] = rfc3339(task.ended_at) if task.ended_at else None
-    return {name: document[name] for name in names}
+    return {name: document[name] if name in document else getattr(task, name) for name in names}
 
 
 def _field_text(task: Task, name: str) -> str:

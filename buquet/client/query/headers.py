@@ -1,4 +1,4 @@
-"""Reads the filter `with_headers`. A filter that would match every task is refused."""
+"""Reads typed headers and the filter `with_headers`, which must not match every task."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def checked_header_filter(given: Any) -> dict[str, str] | None:
     return headers
 
 
-def parse_header_filter(pairs: Sequence[str]) -> dict[str, str] | None:
+def parse_headers(pairs: Sequence[str]) -> dict[str, str] | None:
     """Parse texts of the form `NAME=VALUE`; None if there are none."""
     headers: dict[str, str] = {}
     for pair in pairs:

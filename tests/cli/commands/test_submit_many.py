@@ -138,3 +138,39 @@ def test_expire_expires_pending_tasks(cli: Cli, queue: Queue) -> None:
     assert result.exit_code == 0
     assert {queue.get(task.id).status for task in tasks} == {TaskStatus.EXPIRED}
     assert cli("expire", tasks[0].id).exit_code == 4
+
+
+def test_both_commands_set_the_headers_by_which_a_list_filters(cli, queue, write):
+    headers = {"user": "7", "query": "a=b,c"}
+    ids = cli("submit-many", write({"type": "a", "headers": headers})).stdout.split()
+    ids += cli("submit", "-t", "a", "--header", "user=7", "--header", "query=a=b,c").stdout.split()
+    cli("submit-many", write({"type": "a", "headers": None}))
+
+    assert [queue.get(each).headers for each in ids] == [headers] * 2
+    assert set(cli("list", "--with-header", "user=7", "--fields", "id").stdout.split()) == set(ids)
+
+
+@pytest.mark.parametrize(
+    ("given", "problem"),
+    [
+        (["user"], "Write NAME=VALUE"),
+        (["=7"], "Write NAME=VALUE"),
+        (["user=7", "user=8"], "two values"),
+        (["a=" + "x" * 9000, "b=" + "x" * 9000], "the limit is 16,384"),
+    ],
+)
+def test_a_wrong_header_of_submit_is_refused(cli, queue, given, problem):
+    result = cli("submit", "-t", "a", *(f"--header={each}" for each in given))
+
+    assert (result.exit_code, list(queue.list())) == (2, [])
+    assert problem in result.stderr
+
+
+@pytest.mark.parametrize("headers", [{"user": 7}, "user=7", [], {"a": "x" * 16384}])
+def test_wrong_headers_of_a_line_are_refused_with_the_file(cli, queue, write, monkeypatch, headers):
+    monkeypatch.setattr(submit, "LINES_PER_CHUNK", 1)
+
+    result = cli("submit-many", write({"type": "a"}, {"type": "a", "headers": headers}))
+
+    assert (result.exit_code, list(queue.list())) == (2, [])
+    assert "line 2: headers" in result.stderr
