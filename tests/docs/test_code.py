@@ -255,6 +255,7 @@ def test_the_tests_in_a_page_pass(tmp_path: Path, page: str) -> None:
 
 ELSEWHERE = (
     README,
+    ROOT / "docs" / "django-table.md",
     ROOT / "docs" / "migrating.md",
     ROOT / "docs" / "one-machine.md",
     ROOT / "docs" / "tutorial.md",
