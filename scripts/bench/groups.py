@@ -8,6 +8,7 @@ from scripts.bench import (
     fleet,
     isolation,
     limits,
+    mechanisms,
     process,
     prompt,
     s3,
@@ -35,5 +36,6 @@ GROUPS: dict[str, Measure] = {
     "isolation": isolation.measure,
     "limits": limits.measure,
     "workflows": workflows.measure,
+    "mechanisms": mechanisms.measure,
 }
 ON_SEAWEEDFS = {"fleet", "prompt", "s3", "limits"}

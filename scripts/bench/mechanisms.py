@@ -1,0 +1,222 @@
+"""Switches each mechanism of the scheduler off in a simulated fleet, to show what it is for.
+
+docs/internals/scheduler.md opens with the figures. To add a mechanism, add a row to `MECHANISMS`,
+and if no workload suits it, a function to `mechanisms_workloads.py`.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack
+from typing import Any
+
+from attrs import frozen
+
+from buquet import __version__
+from buquet.core import index
+from buquet.worker.scheduler.pace import PollTimes
+from buquet.worker.scheduler.ready_queue import WAITING, LaneKey
+from buquet.worker.scheduler.table import TableRow
+from scripts.bench import mechanisms_workloads as workloads
+from scripts.bench.figures import Beside, Figure
+from scripts.bench.mechanisms_workloads import Result, Workload
+from scripts.bench.settings import Settings
+from tests.fleet.fleet import new_fleet
+from tests.simulation.faults.planting import Fault, altered, returns, skip, with_altered
+
+MAX_SEEDS = 3
+"""A seed determines a simulated run, so each run has another. More would take many minutes."""
+
+
+@frozen
+class Mechanism:
+    """A part of the scheduler, how to switch it off, and a workload in which that shows."""
+
+    name: str
+    workload: Workload
+    patches: Mapping[str, Any]
+    """Replacements by their paths in `buquet.worker`, as for a planted `Fault`: the new value of a
+    constant, or a function that is called with the original and then the arguments."""
+
+    def run(self, settings: Settings, seed: int, *, is_on: bool) -> list[Result]:
+        """Run the workload, with the mechanism or without it."""
+        with ExitStack() as stack:
+            if not is_on:
+                for path, replacement in self.patches.items():
+                    stack.enter_context(Fault(self.name, f"worker.{path}", replacement).planted())
+            fleet = stack.enter_context(new_fleet(seed))
+            return self.workload(fleet, settings)
+
+
+def _ignore_contention(ownership_tier: Any, queue: Any, batch: Any, now: float) -> Any:
+    return ownership_tier(queue, batch._replace(contended_until=0.0), now)
+
+
+def _keep_waiting_batches_in_their_lanes(classify: Any, table: Any, batch: Any, now: float) -> Any:
+    row = classify(table, batch, now)
+    if row and row.lane is WAITING:
+        return TableRow(batch, LaneKey(batch.entry.priority, kind=batch.kind), row.ready_at)
+    return row
+
+
+MECHANISMS = (
+    # --- finding work
+    Mechanism(
+        "turns",
+        workloads.steady_traffic,
+        # Each worker polls as if it were alone.
+        {"scheduler.roster.FleetPosition.next_turn_to_poll": with_altered("size", 1)},
+    ),
+    Mechanism(
+        "growing pauses",
+        workloads.traffic_of_another_type,
+        {"scheduler.pace.Pace._pause_since_claim": returns(0)},
+    ),
+    Mechanism(
+        "the doorbell",
+        workloads.quiet_queue,
+        {"run.poller.Poller._read_doorbell": with_altered("_reads_doorbell", False)},
+    ),
+    Mechanism(
+        "watches",
+        workloads.idle_fleet,
+        # Each worker polls once per `poll_max`.
+        {"scheduler.roster.Roster.next_watch": lambda _, _roster, at, poll_max: at + poll_max},
+    ),
+    Mechanism(
+        "rings for peers",
+        workloads.one_free_worker,
+        {"scheduler.scheduler.Scheduler._leaves_tasks_to_peers": returns(False)},
+    ),
+    Mechanism(
+        "follow-up polls",
+        workloads.traffic_without_rings,
+        {"scheduler.pace.FOLLOW_UP_POLL_FACTOR": -1},
+    ),
+    Mechanism(
+        "peeks",
+        workloads.priority_behind_a_backlog,
+        {"scheduler.pace.Pace._with_peeks": lambda _, _pace, poll_at: PollTimes(poll_at)},
+    ),
+    Mechanism(
+        "the watermark",
+        workloads.old_backlog_of_others,
+        # The watermark lies a year back.
+        {"scheduler.scans.index": altered(index, "MAX_ENTRY_BACKDATE_MINUTES", 365 * 24 * 60)},
+    ),
+    Mechanism(
+        "short polls",
+        workloads.new_backlog_of_others,
+        {"scheduler.scans.Scans.has_long_backlog": returns(False)},
+    ),
+    Mechanism(
+        "reviews",
+        workloads.slow_submit,
+        {"scheduler.scans.Scans.due_at": with_altered("has_long_backlog", False)},
+    ),
+    # --- dividing the work
+    Mechanism(
+        "shares",
+        workloads.shared_backlog,
+        {"scheduler.roster.FleetPosition.owns": returns(True)},
+    ),
+    Mechanism(
+        "shares of delayed tasks",
+        workloads.delayed_tasks,
+        {"scheduler.scans.Scans._parse": with_altered("_is_remote", False)},
+    ),
+    Mechanism(
+        "avoiding contended batches",
+        workloads.shared_batches,
+        {"scheduler.ready_queue.ReadyQueue._ownership_tier": _ignore_contention},
+    ),
+    Mechanism(
+        "overtaking",
+        workloads.stuck_peer,
+        {"scheduler.ready_queue.ReadyQueue.note_listing": skip},
+    ),
+    Mechanism(
+        "claim hints",
+        workloads.long_tasks,
+        {"scheduler.table.Table.claim_hints": returns("")},
+    ),
+    # --- the order
+    Mechanism(
+        "deadlines at risk",
+        workloads.codes_beside_videos,
+        {"scheduler.ready_queue.ReadyQueue._is_at_risk": returns(False)},
+    ),
+    Mechanism(
+        "the quota of old tasks",
+        workloads.flood_of_deadlines,
+        {"scheduler.old_task_quota.OldTaskQuota.may_jump": returns(True)},
+    ),
+    Mechanism(
+        "the guard for priorities",
+        workloads.batch_above_long_tasks,
+        {"scheduler.scheduler.Scheduler._make_lower_priorities_wait": skip},
+    ),
+    Mechanism(
+        "prefetch",
+        workloads.batches_of_short_tasks,
+        {"scheduler.rules.Rules.prefetch_count": returns(0)},
+    ),
+    # --- memory
+    Mechanism(
+        "lanes",
+        workloads.priority_beyond_the_table,
+        # The table keeps the oldest entries, whatever their priority.
+        {"scheduler.table.LaneKey": returns(LaneKey(0))},
+    ),
+    Mechanism(
+        "the waiting lane",
+        workloads.free_key_behind_spent_rates,
+        {"scheduler.table.Table._classify": _keep_waiting_batches_in_their_lanes},
+    ),
+    # --- expiry
+    Mechanism(
+        "tracked deadlines",
+        workloads.deadlines_on_a_busy_worker,
+        {"scheduler.deadlines.Deadlines.add": skip},
+    ),
+    Mechanism(
+        "the line for expiry",
+        workloads.deadlines_in_a_fleet,
+        {"scheduler.roster.Roster.expiry_rank": returns(0)},
+    ),
+    # --- shared limits
+    Mechanism(
+        "idle slots",
+        workloads.traffic_under_a_limit,
+        {"scheduler.grants.REMOTE_IDLE_SLOT_SECONDS": 0},
+    ),
+    Mechanism(
+        "other kinds first",
+        workloads.other_type_behind_spent_rates,
+        {"scheduler.scheduler.OTHER_KINDS_FIRST_SECONDS": 0},
+    ),
+)
+
+
+def measure(settings: Settings) -> Iterator[Figure]:
+    """Run the workload of each mechanism with it and without it, on the same seeds."""
+    seeds = range(1, min(settings.runs, MAX_SEEDS) + 1)
+    for mechanism in MECHANISMS:
+        runs_with = [mechanism.run(settings, seed, is_on=True) for seed in seeds]
+        runs_without = [mechanism.run(settings, seed, is_on=False) for seed in seeds]
+        for position, result in enumerate(runs_with[0]):
+            without = Beside(
+                who="buquet",
+                version=__version__,
+                how=f"without {mechanism.name}",
+                unit=result.unit,
+                runs=tuple(results[position].value for results in runs_without),
+            )
+            yield Figure(
+                what=f"{mechanism.name}: {result.what}",
+                unit=result.unit,
+                runs=tuple(results[position].value for results in runs_with),
+                beside=(without,),
+                note=inspect.getdoc(mechanism.workload) or "",
+            )
