@@ -1,4 +1,11 @@
-"""Tracks the deadlines of listed entries, and this worker's turn to expire each batch."""
+"""Tracks the deadlines of listed entries, and this worker's turn to expire each batch.
+
+Tasks miss their deadlines when no thread is free to notice, and the next sweep may be a minute
+away. So deadlines are tracked apart from the table, for a thread outside the pool.
+
+Every worker lists the same deadlines. If all acted on them at once, each batch would get a write
+from every worker, so they stand in line.
+"""
 
 from __future__ import annotations
 
@@ -22,11 +29,13 @@ MAX_LATE_BATCHES = 250
 
 READ_BEFORE_DEADLINE_SECONDS = 0.2
 """How long before the deadline in its entry's key a batch is read. The key's deadline is rounded up
-to a whole second, so the real one may be earlier, and a task should expire within a second."""
+to a whole second, so the real one may be earlier, and a task should expire within a second. Reading
+at the key's deadline would miss that by the time of the requests."""
 
 MAX_EXPIRING_WORKERS = 8
 """How many workers check a late batch, one after another within twice `poll_max`. All but the first
-usually find its tasks expired already."""
+usually find its tasks expired already. With only one, a batch would stay late if that worker had
+just died."""
 
 
 @define(eq=False)

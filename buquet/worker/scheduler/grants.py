@@ -1,5 +1,9 @@
 """A worker's slots and starts of shared limits, and the writes that take and return them.
 
+A shared limit is one stored object. Writing it before and after each task would add two writes to
+the task's three. So a worker reuses its slots, reserves several starts at once, and remembers which
+keys have no room.
+
 A slot is taken before the claim that uses it, and given back after the result. The worker's
 heartbeat renews it in between. A start is a reserved time at which one task may begin under a
 shared rate. Times are in epoch seconds.
@@ -27,22 +31,24 @@ from buquet.worker.scheduler.roster import Roster
 from buquet.worker.settings import Settings
 
 RESERVED_START_VALID_SECONDS = 1.0
-"""How long after its time a reserved start may still be used. This limits how many overdue starts
-can be used at once."""
+"""How long after its time a reserved start may still be used. If starts never lapsed, a worker
+could use many overdue ones at once, and exceed the rate."""
 
 SLOT_CONFIRM_SECONDS = 10.0
 """How long a worker may reuse its slots for further tasks, before it reads the limit again to see
-whether peers are waiting."""
+whether peers are waiting. Otherwise a worker with a backlog would keep out a type that only a peer
+serves."""
 
 REMOTE_IDLE_SLOT_SECONDS = 1.0
-"""How long an unused slot is kept for the next task, on S3."""
+"""How long an unused slot is kept for the next task, on S3. If it were given back at once, each
+task that comes alone would pay two writes for it."""
 
 LOCAL_IDLE_SLOT_SECONDS = 0.1
 """How long an unused slot is kept for the next task, on SQLite."""
 
 MAX_LIMIT_READS_PER_POLL = 100
 """How many limit keys without a free slot are read again per `poll_max`, at most, to see whether
-they have room."""
+they have room. Without a bound, the reads would grow with the number of keys that peers hold."""
 
 MAX_REMEMBERED_FULL_LIMITS = 200_000
 """How many limit keys with a used-up rate a worker remembers at most. It remembers them even if no

@@ -1,8 +1,11 @@
 """Divides a worker between its old tasks and the urgent ones, whose deadlines are at risk.
 
-Urgent tasks jump the queue, and so come to owe the old tasks starts and time. The oldest batch goes
-first while either is owed, but only until old tasks have a quarter of the threads. Without that
-bound, long old tasks would come to hold every thread.
+In a rush there is always another urgent task, so if those always went first, no old task would
+start. Giving old tasks every fourth start is too simple: long ones would come to hold every thread,
+and short urgent ones would expire.
+
+So urgent tasks that jump the queue come to owe the old tasks starts and time. The oldest batch goes
+first while either is owed, but only until old tasks have a quarter of the threads.
 """
 
 from __future__ import annotations

@@ -1,5 +1,8 @@
 """Lists the newest entries between two polls, so that a busy worker finds urgent tasks soon.
 
+A worker with a backlog polls once per `poll_max`, and a higher priority would wait for that poll.
+More polls are no answer, since each goes through the whole table.
+
 A peek only adds candidates, so its work does not grow with the table. Polls do the rest: they find
 delayed entries and slow writes, remove what is gone, and sort the table.
 """
@@ -23,7 +26,8 @@ from buquet.worker.scheduler.table import Table
 
 PEEK_OVERLAP_SECONDS = 2.0
 """A peek lists the entries due since the last poll or peek, and this much earlier, because an entry
-appears in the store a little after its due time."""
+appears in the store a little after its due time. An entry that a peek misses waits for the next
+poll."""
 
 MAX_PEEK_SECONDS = 60.0
 """How far back a peek looks at most, after a long time without a poll."""

@@ -1,5 +1,9 @@
 """A worker's peers, which decide its turn to poll and its share of a backlog.
 
+Workers that each act as if they were alone pay for the same listings, and race for the same
+batches. They have no coordinator, so each derives its turns, watches and share from its rank among
+the records in the store.
+
 The roster is only a hint. Conditional writes decide who gets a task, so a wrong roster costs
 requests, never a task.
 """
@@ -16,7 +20,8 @@ from buquet.core.keys import Entry
 from buquet.core.records import WorkerRecord
 
 FLEET_POLL_INTERVAL_SECONDS = 0.5
-"""While there is work, workers take turns to poll, so that one of them polls this often."""
+"""While there is work, workers take turns to poll, so that one of them polls this often. If each
+polled this often, the price of a task would grow with the fleet."""
 
 ROSTER_REFRESH_SECONDS = 60.0
 """The pause between two reads of the roster while there is work."""
@@ -31,7 +36,8 @@ a worker that has left."""
 
 WATCHES_PER_ROUND = 6
 """A watch is a poll that no ring prompts. For each task type, one worker keeps one per `poll_max`.
-Every worker polls at least once in a round of this many."""
+Every worker polls at least once in a round of this many. So a task without a ring is still found if
+the workers that keep the other watches have died."""
 
 
 @frozen(order=True)

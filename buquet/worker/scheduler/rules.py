@@ -1,4 +1,12 @@
-"""Decides whether a task may start and how many to prefetch, and estimates how long tasks take."""
+"""Decides whether a task may start and how many to prefetch, and estimates how long tasks take.
+
+The order, the claim and the reason for an expiry all ask whether a task may start. One verdict
+answers all three, so that they can't disagree. It needs only what an entry's key shows, so a batch
+that has to wait costs no read.
+
+A claim takes longer than a short task does. Without prefetch, threads would spend most of their
+time waiting for the store.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,12 @@
 """The candidates that a worker knows of, in bounded memory.
 
-A lane is a group of candidates with the same `LaneKey`. Only the front of a long lane is kept, and
-the rest is listed again when needed. So the batch that should run next is always in memory, however
-many others are older or have to wait.
+A backlog may not fit into memory. If only its oldest entries were kept, a new task of a higher
+priority would wait until the backlog was nearly done, and so would a task behind many whose limits
+have no room.
+
+So the table has lanes: groups of candidates with the same `LaneKey`. Only the front of a long lane
+is kept, and the rest is listed again when needed. So the batch that should run next is always in
+memory, however many others are older or have to wait.
 """
 
 from __future__ import annotations
@@ -471,7 +475,10 @@ class Table:
 
 
 def _with_hidden_tasks(candidates: list[Candidate], lane: Lane) -> list[Candidate]:
-    """Return the candidates of a cut lane, with the tasks beyond the cut added to the last."""
+    """Return the candidates of a cut lane, with the tasks beyond the cut added to the last.
+
+    Without them, a deadline behind a long backlog would seem safe.
+    """
     hidden_tasks = max(lane.tasks - sum(each.tasks for each in candidates), 0)
     last_candidate = candidates[-1]
     return [*candidates[:-1], last_candidate._replace(tasks=last_candidate.tasks + hidden_tasks)]

@@ -1,4 +1,8 @@
-"""The state that outlasts a run: the durations of tasks, and the use of limits per process."""
+"""The state that outlasts a run: the durations of tasks, and the use of limits per process.
+
+Each run of a worker has a new scheduler. If this state were part of it, each run would begin with a
+full token bucket, and could exceed a rate that the last run has just used up.
+"""
 
 from __future__ import annotations
 
