@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from datetime import datetime, timedelta
 
+from buquet.core import expiry_reasons
 from buquet.core.model import Task, TaskStatus
 from buquet.core.records import (
     QUEUE_PAUSE_PREFIX,
@@ -94,9 +95,9 @@ def why_late(
     """
     deadline = task.expires_at
     if deadline is None or deadline <= task.created_at:
-        return "submitted too late"
+        return expiry_reasons.SUBMITTED_TOO_LATE
     if is_paused(task.task_type, task.name, paused, workers, deadline):
-        return "paused"
+        return expiry_reasons.PAUSED
     serving = [
         worker
         for worker in workers
@@ -104,10 +105,11 @@ def why_late(
         and worker.started_at < deadline <= worker.lease_expires_at
     ]
     if not serving and pauses_that_apply(paused, task.task_type, task.name, declared or {}):
-        return "paused"
+        return expiry_reasons.PAUSED
     if not serving or task.deferred_since:
-        return "no worker"
-    return "at its limit" if any(task.kind in each.held_back for each in serving) else "backlog"
+        return expiry_reasons.NO_WORKER
+    is_held_back = any(task.kind in each.held_back for each in serving)
+    return expiry_reasons.AT_LIMIT if is_held_back else expiry_reasons.BACKLOG
 
 
 def is_paused(

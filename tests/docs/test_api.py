@@ -12,6 +12,7 @@ from attrs import fields
 import buquet
 import buquet.testing
 from buquet import Queue, Task, TaskContext, Worker, errors
+from buquet.core import expiry_reasons
 from buquet.handlers.options import SubmitOptions
 from buquet.store.s3 import S3Store
 from tests.docs.reading import ROOT
@@ -120,3 +121,11 @@ def test_the_types_in_public_signatures_are_exported():
     }
 
     assert named - set(buquet.__all__) == set()
+
+
+def test_the_manual_explains_each_reason_for_an_expiry() -> None:
+    page = (ROOT / "docs" / "deadlines.md").read_text("utf-8")
+    table = page.partition("## Why a task expired")[2].partition("\n## ")[0]
+    explained = re.findall(r"^\| `(.+?)(?: … expired)?` \|", table, re.MULTILINE)
+
+    assert set(explained) == {text for name, text in vars(expiry_reasons).items() if name.isupper()}

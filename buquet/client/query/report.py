@@ -12,7 +12,7 @@ from typing import Any
 from attrs import define, field
 
 from buquet.client.query.failures import class_and_place
-from buquet.core import keys, texts, timing
+from buquet.core import expiry_reasons, keys, texts, timing
 from buquet.core.backlog import is_retrying
 from buquet.core.model import KEPT_TASKS_PER_KEY, Task, TaskStatus
 from buquet.core.times import format_duration
@@ -107,7 +107,7 @@ class TypeReport:
         elif task.expires_at and status in (TaskStatus.COMPLETED, TaskStatus.FAILED):
             self.deadlines["met"] += 1
         if status is TaskStatus.EXPIRED:
-            reason = re.sub(r"^dependency \S+", "dependency", task.expiry_reason)
+            reason = re.sub(rf"^({expiry_reasons.DEPENDENCY}) \S+", r"\1", task.expiry_reason)
             _count(self.expiries, reason[:200] or "unknown", OTHER)
         elif status is TaskStatus.FAILED:
             _count_error(self.failures, task)

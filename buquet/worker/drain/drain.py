@@ -16,7 +16,7 @@ from attrs import evolve
 from buquet.client.draining.loop import Loop
 from buquet.client.draining.order import AFTER_ALL, BEFORE_ALL, TaskSortKey, order_of
 from buquet.client.queue import Queue
-from buquet.core import dependencies, index, keys, timing
+from buquet.core import dependencies, expiry_reasons, index, keys, timing
 from buquet.core.calls import kind_of
 from buquet.core.commit import Commit
 from buquet.core.index import EntryState
@@ -343,7 +343,7 @@ class Drain:
 
     def _explain_expiry(self, task: Task) -> str:
         if task.id in self._agenda.held_tasks():
-            return "at its limit"
+            return expiry_reasons.AT_LIMIT
         own = evolve(self._record, lease_expires_at=self._ledger.latest())
         workers = [own, *self._ledger.workers.live(self._ledger.now(), but=own.id)]
         return timing.why_late(task, self.heartbeat.control.paused, workers, own.queue_by_type)

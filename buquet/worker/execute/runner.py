@@ -12,7 +12,7 @@ from attrs import define, field
 
 from buquet.client.queue import Queue
 from buquet.concurrency.user_code import own_context
-from buquet.core import times, transitions
+from buquet.core import expiry_reasons, times, transitions
 from buquet.core.commit import AttemptError
 from buquet.core.model import Task
 from buquet.core.transitions import Transition
@@ -116,7 +116,8 @@ class Runner:
             claim.ran_seconds = 0.0
             return Outcome(claim, transitions.release)
         if task.is_expired_at(latest):
-            cause = "slow start" if child and not child.is_ready else "backlog"
+            is_starting = child and not child.is_ready
+            cause = expiry_reasons.SLOW_START if is_starting else expiry_reasons.BACKLOG
             return Outcome(claim, partial(transitions.expire_unstarted, cause=cause))
         if claim.lease_lost or self._lease.has_lapsed(latest) or self._is_paused(claim.kind):
             return released(claim)

@@ -1,0 +1,20 @@
+"""The values of `Task.expiry_reason`, which docs/deadlines.md explains.
+
+They are plain strings, since histories store them, and earlier releases load pickles of those.
+"""
+
+NO_WORKER = "no worker"
+BACKLOG = "backlog"
+PAUSED = "paused"
+AT_LIMIT = "at its limit"
+SLOW_START = "slow start"
+RETRY_TOO_LATE = "retry too late"
+WAITING_FOR_DEPENDENCIES = "waiting for dependencies"
+WAITING_FOR_KEY = "waiting for its key"
+SUBMITTED_TOO_LATE = "submitted too late"
+WORKER_LOST = "worker lost"
+WORKER_STOPPED = "worker stopped"
+BY_OPERATOR = "marked by an operator"
+
+DEPENDENCY = "dependency"
+"""The first word of a reason that goes on with a dependency's id, and how that has ended."""
