@@ -6,7 +6,7 @@ import logging
 from collections.abc import Callable, Iterator, Mapping
 from datetime import datetime, timedelta, tzinfo
 from functools import partial
-from typing import Any, TypedDict, Unpack, cast
+from typing import Any, Unpack, cast
 
 from attrs import evolve, field, frozen
 
@@ -18,7 +18,6 @@ from buquet.clock import EPOCH
 from buquet.core import cron, keys, payload
 from buquet.core.defaults import note_of
 from buquet.core.model import Task
-from buquet.core.retry import RetryPolicy
 from buquet.core.schedule import CatchUp, Schedule
 from buquet.core.times import Duration, moment, seconds
 from buquet.errors import (
@@ -30,7 +29,7 @@ from buquet.errors import (
 )
 from buquet.events.hooks import HookRunner
 from buquet.handlers import resolve
-from buquet.handlers.options import INHERITED_OPTIONS, SubmitOptions
+from buquet.handlers.options import INHERITED_OPTIONS, InheritedOptions, SubmitOptions
 from buquet.ledger.ledger import Ledger
 from buquet.ledger.payloads import MAX_INLINE_BYTES
 from buquet.ledger.schedule_records import ScheduleRecords
@@ -42,7 +41,7 @@ MAX_SCHEDULE_WRITE_TRIES = 10
 """How often a write of a schedule is tried, if other processes keep changing it first."""
 
 
-class PeriodicOptions(TypedDict, total=False):
+class PeriodicOptions(InheritedOptions, total=False):
     """The options of `@tasks.periodic`: when the schedule runs, and the options of its tasks."""
 
     every: Duration | None
@@ -58,12 +57,6 @@ class PeriodicOptions(TypedDict, total=False):
     ttl: Duration | str | None
     """The deadline of each run, counted from when it is due. `"next"` means that a run expires when
     the following one is due."""
-    priority: int
-    max_retries: int
-    retry_policy: RetryPolicy
-    timeout_seconds: Duration | None
-    max_reschedules: int | None
-    headers: Mapping[str, str] | None
 
 
 class ScheduleOptions(PeriodicOptions, total=False):

@@ -31,13 +31,9 @@ class Deadline(TypedDict, total=False):
     """The deadline: start before this, or never."""
 
 
-class CommonOptions(Deadline, total=False):
-    """The options that mean the same for a call, as a function's default, and in a bulk action."""
+class InheritedOptions(TypedDict, total=False):
+    """The options that a resubmitted task takes from its original, and a run from its schedule."""
 
-    schedule_at: datetime | None
-    """When the task is due: it does not start earlier."""
-    delay: Duration | None
-    """How long from now the task is due."""
     timeout_seconds: Duration | None
     """How long one attempt may run."""
     max_retries: int
@@ -50,6 +46,18 @@ class CommonOptions(Deadline, total=False):
     """How often a handler may reschedule it; None for no limit."""
     headers: Mapping[str, str] | None
     """Strings that travel with the task, for middleware; up to 16,384 characters in all."""
+
+
+INHERITED_OPTIONS = tuple(InheritedOptions.__annotations__)
+
+
+class CommonOptions(Deadline, InheritedOptions, total=False):
+    """The options that mean the same for a call, as a function's default, and in a bulk action."""
+
+    schedule_at: datetime | None
+    """When the task is due: it does not start earlier."""
+    delay: Duration | None
+    """How long from now the task is due."""
     forget_input: Literal["completed", "ended"] | None
     """When the input leaves the store: once the task has completed, or has ended in any way."""
 
@@ -95,15 +103,3 @@ class OnConflict(StrEnum):
     DEBOUNCE = "debounce"
     """Replace the existing task if it is pending. If it is running, queue one more task to run
     after it."""
-
-
-INHERITED_OPTIONS = (
-    "timeout_seconds",
-    "max_retries",
-    "retry_policy",
-    "priority",
-    "max_reschedules",
-    "headers",
-)
-"""The options that a resubmitted task takes from its original, and a scheduled run from its
-schedule."""

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Collection, Mapping
 from datetime import datetime, timedelta
 from typing import Any, cast
 from uuid import UUID
 
-from attrs import field, frozen
+from attrs import field, fields, frozen
 
 from buquet.core import dependencies, id_runs, keys, times
 from buquet.core.iterables import as_tuple
@@ -41,21 +41,6 @@ OPTION_HINTS = {
 """Advice for option names that users bring from other queues."""
 
 DEFAULT_RETRY_POLICY = RetryPolicy()
-
-
-@frozen(kw_only=True, slots=False)
-class Terms:
-    """The options of a submit, with defaults and absolute times."""
-
-    available_at: datetime
-    expires_at: datetime | None = None
-    timeout_seconds: float | None = None
-    max_retries: int = 3
-    retry_policy: RetryPolicy = DEFAULT_RETRY_POLICY
-    priority: int = 0
-    max_reschedules: int | None = None
-    headers: Mapping[str, str] = field(factory=dict)
-    forget_input: str | None = None
 
 
 UNIQUE_KEY_OPTIONS = frozenset({"unique", "idempotency_key"})
@@ -308,13 +293,32 @@ def _check_forget_input(value: Any) -> str | None:
     return "".join(value) if value else None  # plain text, also for a member of an enum
 
 
-_OPTION_CHECKS: Mapping[str, Callable[[Any], Any]] = {
-    "retry_policy": _check_retry_policy,
-    "timeout_seconds": _check_timeout,
-    "max_retries": lambda value: _int_in_range(value, "max_retries", 0, 1_000_000),
-    "priority": lambda value: _int_in_range(value, "priority", -100, 100),
-    "max_reschedules": _check_max_reschedules,
-    "headers": headers,
-    "forget_input": _check_forget_input,
-}
-"""For each option that a task keeps, the function that checks and converts its value."""
+def _check_max_retries(value: Any) -> int:
+    return _int_in_range(value, "max_retries", 0, 1_000_000)
+
+
+def _check_priority(value: Any) -> int:
+    return _int_in_range(value, "priority", -100, 100)
+
+
+@frozen(kw_only=True, slots=False)
+class Terms:
+    """The options of a submit, with defaults and absolute times. `Task` has the same fields.
+
+    An option's `check` refuses a bad value, and returns a good one in its stored form.
+    """
+
+    available_at: datetime
+    expires_at: datetime | None = None
+    timeout_seconds: float | None = field(default=None, metadata={"check": _check_timeout})
+    max_retries: int = field(default=3, metadata={"check": _check_max_retries})
+    retry_policy: RetryPolicy = field(
+        default=DEFAULT_RETRY_POLICY, metadata={"check": _check_retry_policy}
+    )
+    priority: int = field(default=0, metadata={"check": _check_priority})
+    max_reschedules: int | None = field(default=None, metadata={"check": _check_max_reschedules})
+    headers: Mapping[str, str] = field(factory=dict, metadata={"check": headers})
+    forget_input: str | None = field(default=None, metadata={"check": _check_forget_input})
+
+
+_OPTION_CHECKS = {each.name: each.metadata["check"] for each in fields(Terms) if each.metadata}
