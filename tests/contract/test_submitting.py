@@ -204,6 +204,20 @@ def test_middleware_runs_once_and_before_the_commit(app):
     assert seen == ids
 
 
+@over(FUNCTIONS, ["many"])
+def test_middleware_hears_the_real_ids_of_submit_many_and_of_no_run(app):
+    app.deploy()
+    _, seen = add_tenant(app)
+    call = app.prepare({})
+    seen.clear()
+
+    [task] = app.queue.submit_many([call])
+    app.queue.schedules.save("often", *call[:2], every=60)
+    app.queue.schedules.trigger("often")
+
+    assert seen == [task.id]
+
+
 @over(DJANGO, ["commit", "outbox"])
 def test_every_option_of_a_submit_works_on_commit(app):
     app.deploy(site={"unique": True})
