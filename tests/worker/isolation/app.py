@@ -242,3 +242,15 @@ def download(how: str, context: TaskContext) -> None:
         asyncio.run(gather())
     except WorkerStopping:
         context.report_progress(0.5, "cleaned up")
+
+
+@tasks.task(isolate=True)
+def cancel(task_id, context):
+    context.queue.cancel(task_id)
+    return os.getpid()
+
+
+@tasks.on_cancelled
+def note_cancel(task):
+    if task.headers.get("note"):
+        note("cancelled_in", os.getpid())

@@ -113,3 +113,13 @@ def test_immediate_mode_does_not_isolate() -> None:
     queue = connect("memory:", immediate=True)
     Worker(queue).task("pid", isolate=True)(lambda _: os.getpid())
     assert queue.submit("pid").result() == os.getpid()
+
+
+@pytest.mark.long
+def test_a_child_calls_the_hook_of_a_task_that_it_cancels(queue: Queue, worker: Worker) -> None:
+    unwanted = app.pid.using(delay=3600, headers={"note": "yes"}).submit()
+    task = app.cancel.submit(unwanted.id)
+
+    worker.run(burst=True)
+
+    assert app.notes("cancelled_in") == [queue.get(task.id).result()]
