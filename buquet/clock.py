@@ -106,16 +106,32 @@ class SystemClock:
         time.sleep(seconds)
 
 
-class _SystemEvent(threading.Event):
-    """A `threading.Event` that accepts any timeout, even centuries."""
+class _SystemEvent:
+    """An event that accepts any timeout, even centuries, and that a signal handler may set.
+
+    The lock of a `threading.Event` is not reentrant, so a signal handler that stops a worker would
+    hang if it had interrupted `wait`.
+    """
 
     def __init__(self) -> None:
-        super().__init__()
-        # Reentrant, since a signal handler that stops a worker may have interrupted `wait`.
-        self._cond = threading.Condition(threading.RLock())
+        self._changed = threading.Condition(threading.RLock())
+        self._is_set = False
+
+    def set(self) -> None:
+        with self._changed:
+            self._is_set = True
+            self._changed.notify_all()
+
+    def clear(self) -> None:
+        self._is_set = False
+
+    def is_set(self) -> bool:
+        return self._is_set
 
     def wait(self, timeout: float | None = None) -> bool:
-        return super().wait(None if timeout is None else min(timeout, threading.TIMEOUT_MAX))
+        seconds = None if timeout is None else min(timeout, threading.TIMEOUT_MAX)
+        with self._changed:
+            return self._is_set or self._changed.wait(seconds)
 
 
 class StoreClock:

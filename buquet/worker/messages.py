@@ -115,6 +115,8 @@ class Candidate(NamedTuple):
     waits_for: WaitReason | None = None
     """Why the batch waits until `not_before`. It is set only if the batch's tasks have several
     limit keys, and none of those has room."""
+    tenant: str = ""
+    """The digest of the tasks' tenant, once the candidate is in the table; empty without `fair`."""
 
     @classmethod
     def listed(cls, entry: Entry, modified: datetime, polled_at: float = 0.0) -> Candidate:
@@ -160,6 +162,7 @@ class Reservation(NamedTuple):
     """Whether the tasks have a shared limit, or a limit per process."""
     is_old: bool = True
     """Whether the tasks count toward the threads that old tasks keep beside urgent ones."""
+    tenant: str = ""
 
 
 class ScanKind(Enum):

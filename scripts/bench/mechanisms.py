@@ -15,8 +15,8 @@ from attrs import frozen
 
 from buquet import __version__
 from buquet.core import index
+from buquet.worker.scheduler.lanes import WAITING, LaneKey
 from buquet.worker.scheduler.pace import PollTimes
-from buquet.worker.scheduler.ready_queue import WAITING, LaneKey
 from buquet.worker.scheduler.table import TableRow
 from scripts.bench import mechanisms_workloads as workloads
 from scripts.bench.figures import Beside, Figure
@@ -58,6 +58,10 @@ def _keep_waiting_batches_in_their_lanes(classify: Any, table: Any, batch: Any, 
     if row and row.lane is WAITING:
         return TableRow(batch, LaneKey(batch.entry.priority, kind=batch.kind), row.ready_at)
     return row
+
+
+def _by_tier_and_age(_order: Any, _round_robin: Any, item: Any) -> tuple[float, float]:
+    return item.rank, item.age
 
 
 MECHANISMS = (
@@ -156,6 +160,16 @@ MECHANISMS = (
         "the guard for priorities",
         workloads.batch_above_long_tasks,
         {"scheduler.scheduler.Scheduler._make_lower_priorities_wait": skip},
+    ),
+    Mechanism(
+        "the round robin",
+        workloads.customers_beside_an_import,
+        {"scheduler.rules.Rules.tenant_of": returns("")},
+    ),
+    Mechanism(
+        "shares of new tenants",
+        workloads.many_tenants_at_once,
+        {"scheduler.round_robin.RoundRobin._order_among_new_tenants": _by_tier_and_age},
     ),
     Mechanism(
         "prefetch",

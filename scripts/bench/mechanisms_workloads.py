@@ -17,6 +17,7 @@ from buquet import Limit
 from buquet.core import keys
 from scripts.bench.settings import Settings
 from tests.fleet.fleet import MONTH, PRICES, Fleet
+from tests.fleet.tenants import Site
 from tests.fleet.test_shared_limits import Limited
 from tests.fleet.test_waiting import fill
 
@@ -311,6 +312,32 @@ def batch_above_long_tasks(fleet: Fleet, settings: Settings) -> list[Result]:
     start_order = list(fleet.waits)
     last_position = max(start_order.index(task_id) for task_id in task_ids)
     return [Result("lower tasks that pass the batch", "of 8", last_position + 1 - len(task_ids))]
+
+
+def _small_tenants_beside(
+    fleet: Fleet, workers: int, imports: int, size: int, seconds: int
+) -> list[Result]:
+    site = Site(fleet, fair="tenant")
+    site.start(workers)
+    fleet.run(SETTLING_SECONDS)
+    for number in range(imports):
+        site.submit(f"import {number}", [fleet.vary(1) for _ in range(size)])
+    task_ids = []
+    for number in range(seconds):
+        fleet.run(fleet.vary(1))
+        task_ids += site.submit(number, [fleet.vary(1)])
+    _run_until_started(fleet, task_ids, 600)
+    return [_median_wait(fleet, task_ids)]
+
+
+def customers_beside_an_import(fleet: Fleet, settings: Settings) -> list[Result]:
+    """A worker has an import of 1,000 tasks of 1 s, and gets another tenant's task each second."""
+    return _small_tenants_beside(fleet, 1, 1, settings.sized(1000), settings.sized(20))
+
+
+def many_tenants_at_once(fleet: Fleet, settings: Settings) -> list[Result]:
+    """Four workers have 300 tenants with six tasks of 1 s, and get a new tenant each second."""
+    return _small_tenants_beside(fleet, 4, settings.sized(300), 6, max(settings.sized(20), 3))
 
 
 def batches_of_short_tasks(fleet: Fleet, settings: Settings) -> list[Result]:

@@ -1,4 +1,4 @@
-"""Urgent tasks beside a backlog on SQLite, beside huey: deadlines met, and a priority's wait."""
+"""Urgent tasks beside a backlog on SQLite, beside huey: deadlines met, and waits."""
 
 from __future__ import annotations
 
@@ -19,6 +19,9 @@ PRIORITY_TASKS = 60
 """How many tasks of a higher priority arrive. The smallest backlog must outlast them."""
 BACKLOGS = (900, 6000, 100_000)
 PRIORITY = "--priority=9"
+
+IMPORT_TASKS = 1500
+"""huey must finish them within the patience of the race, since all other tasks wait for that."""
 
 
 @frozen
@@ -49,6 +52,7 @@ def measure(settings: Settings) -> Iterator[Figure]:
     yield from _deadlines(once)
     for backlog in BACKLOGS:
         yield from _waits(backlog, once)
+    yield from _tenants(once)
 
 
 def _deadlines(settings: Settings) -> Iterator[Figure]:
@@ -70,6 +74,18 @@ def _waits(backlog: int, settings: Settings) -> Iterator[Figure]:
     case = f"a priority behind {size:,}"
     yield results.figure("p50", f"{case}: wait, p50", "s", at_most(0.05))
     yield results.figure("p95", f"{case}: wait, p95", "s")
+    yield results.figure("cpu", f"{case}: worker's CPU time", "s")
+
+
+def _tenants(settings: Settings) -> Iterator[Figure]:
+    size = max(settings.sized(IMPORT_TASKS), min(BACKLOGS))
+    options = (f"--backlog={size}", "--takes=0.3")
+    contestants = [buquet(*options, "--fair"), huey(*options)]
+    results = Results(contestants, race(contestants, settings.sized(PRIORITY_TASKS), settings))
+    case = f"other customers beside an import of {size:,}"
+    yield results.figure("p50", f"{case}: wait, p50", "s")
+    yield results.figure("p95", f"{case}: wait, p95", "s", at_most(1))
+    yield results.figure("bulk", f"{case}: its tasks done", "tasks")
     yield results.figure("cpu", f"{case}: worker's CPU time", "s")
 
 

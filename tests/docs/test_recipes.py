@@ -149,23 +149,25 @@ def test_tasks_that_run_together_each_get_their_own_log_lines(follow, monkeypatc
     }
 
 
-def test_a_tenant_passes_the_backlog_of_another(follow):
+@pytest.mark.parametrize("backlog", ["import_row", "send_newsletter"])
+def test_a_tenant_passes_a_backlog_that_then_gets_every_thread(follow, backlog):
     recipe = follow("Fairness between tenants")
-    recipe.render_invoice.submit_many({"tenant_id": 1, "number": number} for number in range(1000))
-    started = []
+    inputs = {"import_row": {"customer_id": 1, "row": 1}, "send_newsletter": {"address": "a"}}
+    getattr(recipe, backlog).submit_many([inputs[backlog]] * 1000)
+    small = recipe.import_row.submit(2, 1)
+    held_ids = []
     has_passed = threading.Event()
 
     @recipe.tasks.middleware
     def hold_the_backlog(context):
-        started.append(context.task.input["tenant_id"])
-        if context.task.input["tenant_id"] == 1:
+        if context.task.id != small.id:
+            held_ids.append(context.task.id)
             has_passed.wait(60)
         yield
 
     with running(recipe.worker):
-        wait_until(lambda: len(started) >= 2)
-        recipe.queue.wait(recipe.render_invoice.submit(2, 0).id, timeout=30)
-        assert started == [1, 1, 2]
+        assert recipe.queue.wait(small.id, timeout=30).status == "completed"
+        wait_until(lambda: len(held_ids) == recipe.worker.settings.threads)
         has_passed.set()
 
 

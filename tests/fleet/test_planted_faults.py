@@ -19,6 +19,7 @@ from tests.fleet import (
     test_order,
     test_shared_limits,
     test_slow_writes,
+    test_tenants,
     test_urgent,
     test_waiting,
 )
@@ -30,6 +31,8 @@ QUEUE = "worker.scheduler.ready_queue"
 TABLE = "worker.scheduler.table.Table"
 SCANS = "worker.scheduler.scans.Scans"
 QUOTA = "worker.scheduler.old_task_quota"
+ROUND_ROBIN = "worker.scheduler.round_robin"
+LANE = "worker.scheduler.lanes.Lane"
 RULES = "worker.scheduler.rules.Rules"
 RINGS = "worker.scheduler.rings"
 SCHEDULER = "worker.scheduler.scheduler"
@@ -121,7 +124,7 @@ FAULTS = [
     ),
     noticed(
         "priorities are ignored",
-        f"{QUEUE}._HeapItem",
+        f"{QUEUE}.HeapItem",
         lambda place, priority, *rest: place(0, *rest),
         test_order.test_a_worker_watches_while_all_its_threads_are_busy,
     ),
@@ -222,6 +225,48 @@ FAULTS = [
         f"{QUEUE}.ReadyQueue.remove_reorderable",
         with_altered("_reached_due_times", [{}]),
         test_backlog_work.test_kept_places_are_right_as_deadlines_near_and_a_peer_is_stuck,
+    ),
+    noticed(
+        "an import's cut hides other tenants",
+        f"{LANE}.hides",
+        lambda _, lane, candidate: candidate.entry.position >= lane.cut,
+        test_tenants.test_a_tenant_passes_an_import_that_fills_the_table,
+    ),
+    noticed(
+        "a tenant that runs low waits for the refill of its lane",
+        f"{TABLE}._plan_refill_by_tenant",
+        skip,
+        test_tenants.test_short_tasks_keep_three_of_eight_threads_beside_long_ones,
+    ),
+    noticed(
+        "tenants take turns whatever their claims",
+        f"{ROUND_ROBIN}._Place",
+        lambda place, priority, _claims, *rest: place(priority, 0, *rest),
+        test_tenants.test_short_tasks_keep_three_of_eight_threads_beside_long_ones,
+    ),
+    noticed(
+        "new tenants always go first",
+        f"{ROUND_ROBIN}.MAX_NEW_TENANTS_IN_A_ROW",
+        10_000,
+        test_tenants.test_an_endless_stream_of_new_tenants_starves_no_import,
+    ),
+    noticed(
+        "new tenants always go last",
+        f"{ROUND_ROBIN}.MAX_NEW_TENANTS_IN_A_ROW",
+        0,
+        test_tenants.test_a_tenant_passes_an_import_that_fills_the_table,
+    ),
+    noticed(
+        "a batch takes all free threads",
+        f"{ROUND_ROBIN}.RoundRobin.count_with",
+        returns(1),
+        test_tenants.test_a_batch_leaves_free_threads_to_other_tenants,
+    ),
+    noticed(
+        "tenants are remembered for ever",
+        f"{ROUND_ROBIN}.RoundRobin.keep_only",
+        skip,
+        test_tenants.test_a_worker_forgets_the_tenants_that_it_has_served,
     ),
     noticed(
         "a refill does not begin at the cut",

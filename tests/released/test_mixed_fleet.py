@@ -9,7 +9,8 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from buquet import DamagedObject, Limit, Queue, Sweeper, Worker, connect
+from buquet import DamagedObject, Limit, Queue, RetryPolicy, Sweeper, Worker, connect
+from buquet.core import keys
 from buquet.store import walk
 from buquet.store.sqlite import SqliteStore
 from buquet.testing import FakeClock
@@ -128,6 +129,34 @@ queue.get("{done.id}")
         assert contents() == before
     assert ran.stdout == "[] []\n"
     assert "needs buquet 0.2" in ran.stderr.splitlines()[-1]
+
+
+@pytest.mark.long
+def test_a_worker_of_0_6_runs_the_tasks_of_tenants_by_age_and_keeps_their_labels(versions, python):
+    _, new = versions
+    old = new | {"PYTHONPATH": str(released_package("390e16cd"))}
+    script = """
+from buquet import RetryPolicy, Worker, connect
+worker = Worker(connect(), threads=1)
+@worker.task("sync")
+def sync(input):
+    print(input["customer"])
+    return 1 / input["customer"]
+worker.run(burst=True)
+"""
+    with connect(new["BUQUET_URL"]) as queue:
+        Worker(queue).task("sync", fair="customer")(str)
+        for customer in (1, 1, 1, 2, 0):
+            queue.submit("sync", {"customer": customer}, retry_policy=RetryPolicy(3600))
+        entries = [keys.parse_entry(each.key) for each in queue.store.list(keys.READY)]
+        last_entry = max(filter(None, entries), key=lambda entry: entry.position)
+
+        assert python(old, "-c", script).stdout.split() == ["1", "1", "1", "2", "0"]
+
+        entries = [keys.parse_entry(each.key) for each in queue.store.list(keys.READY)]
+        [retry_entry] = filter(None, entries)
+    assert retry_entry.key != last_entry.key
+    assert retry_entry.tenant == last_entry.tenant != ""
 
 
 def test_a_batch_that_requires_an_unknown_feature_is_left_alone():

@@ -88,6 +88,7 @@ def _parser() -> argparse.ArgumentParser:
         ("resume", "plans whose handlers report progress, and resume"),
         ("forget", "plans in which most tasks have forget_input"),
         ("journal", "plans in which the journal's requests are slow, fail or are denied"),
+        ("tenants", "plans whose workers take turns among tenants"),
     ):
         parser.add_argument(
             f"--{family}", action="store_const", dest="family", const=family, help=text

@@ -384,6 +384,7 @@ class Part:
             limit = self.limits.limit_of(task_type)
             own = {"concurrency": self.plan.concurrency, "rate": self.plan.rate}
             options = own if task_type == "render" else {"limit": limit}
+            options["fair"] = bool(self.progress.plan.tenants)
             worker.task(task_type, timeout_seconds=A_DAY, **options)(self.handle)
         return worker
 

@@ -5,8 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from datetime import timedelta
+from functools import partial
 from unittest import mock
 
+from buquet.worker.scheduler.rules import Rules
+from tests.simulation import tenants
 from tests.simulation.plan import Plan
 
 CONSTANTS = {
@@ -73,4 +76,7 @@ def shrunk(plan: Plan) -> Iterator[None]:
         for name, value in values.items():
             for path in CONSTANTS[name]:
                 stack.enter_context(mock.patch(f"buquet.{path}", value))
+        if plan.tenants:
+            tenant_of = staticmethod(partial(tenants.tenant_of, plan.tenants))
+            stack.enter_context(mock.patch.object(Rules, "tenant_of", tenant_of))
         yield

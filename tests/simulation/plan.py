@@ -195,6 +195,8 @@ class Plan:
     checks_progress: bool = False
     has_slow_journal: bool = False
     """Whether the journal's requests take time. Otherwise they shift no other event of a run."""
+    tenants: int = 0
+    """Among how many tenants the batches are divided; 0 without `fair`."""
 
     @property
     def workers(self) -> list[Actor]:

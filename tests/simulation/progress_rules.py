@@ -162,6 +162,11 @@ class ProgressRules(Rules):
             requests += self._backlog
         return SLACK[plan.store] + requests * REQUEST[plan.store]
 
+    @property
+    def plan(self) -> Plan:
+        """The plan of the run."""
+        return self._plan
+
     def control_delay(self) -> float:
         """Return how soon a worker must heed a pause or a cancel, if no request goes wrong."""
         return control_gap(self._plan) + SLACK[self._plan.store or "s3"]

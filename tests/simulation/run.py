@@ -31,6 +31,7 @@ from tests.simulation import (
     prompt_plans,
     resuming,
     stop_rules,
+    tenants,
 )
 from tests.simulation.actors import Part
 from tests.simulation.constants import shrunk
@@ -65,6 +66,7 @@ FAMILIES = {
     "resume": resuming.make,
     "forget": forgetting.make,
     "journal": journaling.make,
+    "tenants": tenants.make,
 }
 
 THREADED = (

@@ -75,6 +75,17 @@ def test_no_entry_is_deleted_without_its_record() -> None:
     assert seen.keys() >= {"records", "pruned records", "deletes before the start"}
 
 
+@pytest.mark.long
+def test_tenants_lose_no_task_and_leave_no_thread_idle() -> None:
+    seen: Counter[str] = Counter()
+    for seed in range(60):
+        outcome = run_seed(seed, "tenants")
+        assert outcome.violation is None, f"python -m tests.simulation --tenants --first {seed}"
+        seen += outcome.counts
+
+    assert seen.keys() >= {"limited starts", "expiries", "unblocks", "replayed"}
+
+
 @pytest.mark.parametrize("seeds", [range(6), *long_chunks(6, 120, 64)], ids=str)
 def test_tasks_start_when_they_can_and_by_priority(seeds: range) -> None:
     seen: Counter[str] = Counter()

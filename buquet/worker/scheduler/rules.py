@@ -39,6 +39,7 @@ class Rules:
         self.handlers: Mapping[str, Handler] = {}
         """The handlers by kind. A Django function is added when a task first names it."""
         self.paused_names: frozenset[str] = frozenset()
+        self.has_fair_handler = False
         self.claims: Collection[Claim] = ()
         """The claims that run on a thread, or wait for one."""
         self._running_seconds: defaultdict[str, float] = defaultdict(float)  # by kind
@@ -105,6 +106,11 @@ class Rules:
         """Return whether a kind has a shared limit, or a limit per process."""
         handler = self.handlers.get(kind)
         return bool((handler and handler.limit) or self.local_limit(kind))
+
+    def tenant_of(self, candidate: Candidate) -> str:
+        """Return a batch's tenant. If its producer did not know the function, that is its type."""
+        handler = self.handlers.get(candidate.kind)
+        return candidate.entry.tenant or (handler.default_tenant if handler else "")
 
     def is_limit_key_in_use(self, limit: str) -> bool:
         """Return whether the worker uses a key of a shared limit, or is asking for it."""
@@ -192,6 +198,7 @@ class Rules:
     def set_handlers(self, handlers: Mapping[str, Handler]) -> None:
         """Set the handlers, by kind, and derive their limits."""
         self.handlers = dict(handlers)
+        self.has_fair_handler = any(handler.default_tenant for handler in handlers.values())
         self._local_limits = {}
         for kind, handler in handlers.items():
             if limit := self._usage.limit_of(handler):

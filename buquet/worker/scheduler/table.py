@@ -23,8 +23,10 @@ from attrs import define
 
 from buquet.core.keys import EntrySortKey
 from buquet.worker.messages import BurstStatus, Candidate
-from buquet.worker.scheduler.ready_queue import LATE, WAITING, LaneKey, ReadyQueue
+from buquet.worker.scheduler.lanes import ALL_TENANTS, LATE, WAITING, Lane, LaneKey, ttl_class
+from buquet.worker.scheduler.ready_queue import ReadyQueue
 from buquet.worker.scheduler.roster import Roster
+from buquet.worker.scheduler.round_robin import RoundRobin
 from buquet.worker.scheduler.rules import Rules
 
 MAX_CANDIDATES = 5000
@@ -54,34 +56,6 @@ class TableRow:
     is_being_read: bool = False
 
 
-@define
-class Lane:
-    """The range of the index that a lane's candidates cover, and when the lane needs a refill."""
-
-    first_position: EntrySortKey | None = None
-    last_position: EntrySortKey | None = None
-    """The index position of the lane's last due candidate, when the table was last arranged."""
-    cut: EntrySortKey | None = None
-    """The position from which the lane's entries may be missing from memory."""
-    tasks: int = 0
-    """About how many tasks the lane has, including those whose entries did not fit in memory."""
-    reads_until_refill: float = math.inf
-    refill_needed_at: float = math.inf
-    """When the lane's entries must be listed again. That happens sooner if `reads_until_refill`
-    reaches 0."""
-    is_refilling: bool = False
-
-    @property
-    def is_partial(self) -> bool:
-        """Whether some of the lane's entries may be missing from memory."""
-        return self.cut is not None or self.is_refilling
-
-    @property
-    def refill_at(self) -> float:
-        """When to list the lane's oldest entries again."""
-        return 0 if self.reads_until_refill <= 0 else self.refill_needed_at
-
-
 class _Alarm(NamedTuple):
     at: float
     key: str
@@ -94,7 +68,14 @@ class Table:
         late_after: for how many seconds after its deadline a batch is left to the expiry threads.
     """
 
-    def __init__(self, queue: ReadyQueue, roster: Roster, rules: Rules, late_after: float) -> None:
+    def __init__(
+        self,
+        queue: ReadyQueue,
+        round_robin: RoundRobin,
+        roster: Roster,
+        rules: Rules,
+        late_after: float,
+    ) -> None:
         self.rows: dict[str, TableRow] = {}
         self.lanes: defaultdict[LaneKey, Lane] = defaultdict(Lane)
         self.dropped_until: OrderedDict[str, float] = OrderedDict()
@@ -103,6 +84,7 @@ class Table:
         self.waits_until = math.inf
         """In a burst, the latest start under a rate that is worth the wait."""
         self._queue = queue
+        self._round_robin = round_robin
         self._roster = roster
         self._rules = rules
         self._late_after = late_after
@@ -130,7 +112,7 @@ class Table:
             return None
         # Most lanes of a limit key last for one read, so they get a record only when arranged.
         lane = self.lanes.get(row.lane) if row.lane.limit else self.lanes[row.lane]
-        is_cut_off = lane and lane.cut and entry.position >= lane.cut
+        is_cut_off = lane and lane.cut and lane.hides(row.candidate)
         if was_known or not is_cut_off or row.lane is WAITING:
             self.rows[entry.key] = row
             if candidate.limit:
@@ -144,6 +126,8 @@ class Table:
     def _classify(self, candidate: Candidate, now: float) -> TableRow | None:
         """Return a row that puts a candidate in its lane; None if it is not worth keeping."""
         entry = candidate.entry
+        if entry.labels or self._rules.has_fair_handler:
+            candidate = self._with_tenant(candidate)
         kind = candidate.kind
         not_before = candidate.not_before
         verdict = self._rules.verdict(kind, candidate.limit, is_waiting=entry.is_waiting)
@@ -162,6 +146,10 @@ class Table:
         if not (is_key_in_use or (lane and lane.is_partial)):
             lane_key = lane_key._replace(limit="")
         return TableRow(candidate, lane_key, not_before)
+
+    def _with_tenant(self, candidate: Candidate) -> Candidate:
+        tenant = self._rules.tenant_of(candidate)
+        return candidate if tenant == candidate.tenant else candidate._replace(tenant=tenant)
 
     def offer(self, candidate: Candidate, now: float) -> TableRow | None:
         """Add or replace a candidate, and queue it without waiting for `arrange`."""
@@ -186,9 +174,11 @@ class Table:
         row = self.rows[key]
         row.is_being_read = True
         row.ready_at = math.inf
-        self._queue.remove(key, row.lane)
+        self._queue.remove(row.candidate, row.lane)
         if lane := self.lanes.get(row.lane):
             lane.reads_until_refill -= 1
+            if row.candidate.tenant in lane.reads_by_tenant_until_refill:
+                lane.count_read_of(row.candidate.tenant)
         return row.lane
 
     def has(self, row: TableRow) -> bool:
@@ -200,7 +190,7 @@ class Table:
         row = self.rows.pop(key, None)
         if row is None:
             return
-        self._queue.remove(key, row.lane)
+        self._queue.remove(row.candidate, row.lane)
         self._hints.pop(key, None)
         if limit := row.candidate.limit:
             del self._rows_by_limit[limit][key]
@@ -284,6 +274,7 @@ class Table:
         if row.is_being_read:
             return
         if new_row := self._classify(row.candidate, now):
+            row.candidate = new_row.candidate
             row.lane = new_row.lane
             row.ready_at = new_row.ready_at
         else:
@@ -300,11 +291,13 @@ class Table:
             candidates = [row.candidate for row in due_rows.get(lane_key, ())]
             self._plan_refill(lane_key, candidates)
             if candidates and lane.cut and lane_key is not WAITING:
-                candidates = _with_hidden_tasks(candidates, lane)
+                candidates = lane.with_hidden_tasks(candidates)
             if lane_key is not LATE:
                 backlog += candidates
         self._queue.assess_deadline_risk(backlog, self._rules.occupied_seconds, now)
         self._queue.remove_reorderable(now)
+        batches = (row.candidate for row in self.rows.values())
+        self._round_robin.keep_only({each.tenant for each in batches if not each.is_fully_claimed})
         self._alarms = []
         for key, row in self.rows.items():
             if key not in self._queue:
@@ -312,21 +305,40 @@ class Table:
 
     def _plan_refill(self, lane_key: LaneKey, candidates: list[Candidate]) -> None:
         lane = self.lanes[lane_key]
-        roster = self._roster
-        own_count = len(candidates)
-        if roster.peers:
-            own_count = sum(roster.owns(candidate.entry) for candidate in candidates)
+        own_count = self._count_own(candidates)
         lane.first_position = candidates[0].entry.position if candidates else None
         lane.last_position = candidates[-1].entry.position if candidates else None
         peers_own_many = len(candidates) - own_count > 4 * LISTING_COST_IN_READS
         if not (candidates or lane.is_partial):
             del self.lanes[lane_key]
         elif lane_key is not WAITING and (lane.is_partial or peers_own_many):
-            # Before the worker's share runs out: peers have taken much of the rest by then.
-            reads = min(max(own_count, LISTING_COST_IN_READS), len(candidates))
-            lane.reads_until_refill = min(lane.reads_until_refill, math.ceil(reads * 0.75))
+            reads = _reads_until_refill(len(candidates), own_count)
+            lane.reads_until_refill = min(lane.reads_until_refill, reads)
+            if lane.rows_per_tenant >= LISTING_COST_IN_READS:
+                self._plan_refill_by_tenant(lane, candidates)
         else:
             lane.reads_until_refill = math.inf
+
+    def _plan_refill_by_tenant(self, lane: Lane, candidates: list[Candidate]) -> None:
+        """Plan a refill for when any cut tenant runs low, as one with short tasks soon does.
+
+        Tenants with few rows each are too many for that: they would list the index for each task.
+        """
+        candidates_by_tenant: defaultdict[str, list[Candidate]] = defaultdict(list)
+        for candidate in candidates:
+            candidates_by_tenant[candidate.tenant].append(candidate)
+        reads_by_tenant = lane.reads_by_tenant_until_refill
+        for tenant in lane.cuts.keys() - {ALL_TENANTS}:
+            batches = candidates_by_tenant[tenant]
+            reads = _reads_until_refill(len(batches), self._count_own(batches))
+            reads_by_tenant[tenant] = min(reads_by_tenant.get(tenant, reads), reads)
+            if not reads:
+                lane.reads_until_refill = 0
+
+    def _count_own(self, candidates: list[Candidate]) -> int:
+        if not self._roster.peers:
+            return len(candidates)
+        return sum(self._roster.owns(candidate.entry) for candidate in candidates)
 
     def _trim(self, now: float) -> dict[LaneKey, list[TableRow]]:
         """Cut long lanes to fit in memory. Return each lane's due candidates, oldest first."""
@@ -347,12 +359,22 @@ class Table:
             lane = self.lanes[lane_key]
             lane_room = max(room * weights[lane_key] // total_weight, 1)
             lane.tasks = max(lane.tasks, len(rows))
-            while len(rows) > lane_room:
-                self._cut(lane, rows.pop().candidate)
+            if len(rows) > lane_room:
+                rows = due_rows[lane_key] = self._trim_lane(lane, rows, lane_room)
             room -= len(rows)
             total_weight -= weights[lane_key]
         self._trim_at_size = len(self.rows) + MAX_CANDIDATES
         return {**due_rows, WAITING: waiting_rows}
+
+    def _trim_lane(self, lane: Lane, rows: list[TableRow], room: int) -> list[TableRow]:
+        """Cut a lane to its room, which its tenants share equally. Return the rows that stay."""
+        rounds = _round_by_row(rows)
+        cut_rows = sorted(rows, key=rounds.__getitem__)[room:]
+        has_rivals = max(rounds.values()) < len(rows) - 1
+        lane.rows_per_tenant = rounds[cut_rows[0]] if has_rivals else 0
+        for row in reversed(cut_rows):
+            self._cut(lane, row.candidate, row.candidate.tenant if rounds[row] else ALL_TENANTS)
+        return [row for row in rows if row.candidate.entry.key in self.rows]
 
     def _trim_waiting(self, rows: list[TableRow], now: float) -> list[TableRow]:
         """Shorten the `WAITING` lane to the candidates that can start or expire soonest."""
@@ -363,7 +385,8 @@ class Table:
         lane.tasks = max(lane.tasks, len(rows))
         needed_at: dict[TableRow, float] = {}
         seconds_ahead: defaultdict[str, float] = defaultdict(float)
-        for row in sorted(rows, key=lambda row: -row.candidate.entry.priority):
+        rounds = _round_by_row(rows)
+        for row in sorted(rows, key=lambda row: (-row.candidate.entry.priority, rounds[row])):
             candidate = row.candidate
             # An entry that still shows a past deadline would be read again after each listing.
             if candidate.is_unread or (candidate.entry.expires or math.inf) > now:
@@ -373,13 +396,13 @@ class Table:
                 seconds_ahead[line] += self._rules.occupied_seconds(candidate).limit
         for row in sorted(needed_at, key=needed_at.__getitem__)[room:]:
             lane.refill_needed_at = min(lane.refill_needed_at, needed_at[row])
-            self._cut(lane, row.candidate)
+            self._cut(lane, row.candidate, ALL_TENANTS)
         return [row for row in rows if row.candidate.entry.key in self.rows]
 
-    def _cut(self, lane: Lane, candidate: Candidate) -> None:
+    def _cut(self, lane: Lane, candidate: Candidate, tenant: str) -> None:
         entry = candidate.entry
         self.remove(entry.key)
-        lane.cut = min(lane.cut or entry.position, entry.position)
+        lane.add_cut(tenant, entry.position, max_cuts=MAX_CANDIDATES)
         if candidate.limit != entry.limit:
             self.limits_of_cut_entries[entry.key] = candidate.limit
 
@@ -403,9 +426,7 @@ class Table:
             front = lane.first_position if self._roster.peers else None
             since = min(since, lane.cut or end, front or end)
             until = max(until, end if lane.cut else lane.last_position or end)
-            lane.cut = None
-            lane.refill_needed_at = math.inf
-            lane.is_refilling = True
+            lane.begin_refill()
         return lane_keys, since, until
 
     def increase_task_counts(self, tasks: Mapping[LaneKey, int]) -> None:
@@ -423,6 +444,7 @@ class Table:
         for lane_key, lane in self.lanes.items():
             if lane_key in refilled_lanes or (is_whole and not lane.is_partial):
                 lane.reads_until_refill = math.inf
+                lane.reads_by_tenant_until_refill = {}
                 lane.is_refilling = False
 
     def remove_unlisted(self, keys: Collection[str], until: EntrySortKey) -> None:
@@ -474,20 +496,20 @@ class Table:
                 lane.reads_until_refill = min(lane.reads_until_refill, queued_counts[lane_key])
 
 
-def _with_hidden_tasks(candidates: list[Candidate], lane: Lane) -> list[Candidate]:
-    """Return the candidates of a cut lane, with the tasks beyond the cut added to the last.
-
-    Without them, a deadline behind a long backlog would seem safe.
-    """
-    hidden_tasks = max(lane.tasks - sum(each.tasks for each in candidates), 0)
-    last_candidate = candidates[-1]
-    return [*candidates[:-1], last_candidate._replace(tasks=last_candidate.tasks + hidden_tasks)]
+def _reads_until_refill(candidate_count: int, own_count: int) -> int:
+    # Before the worker's share runs out: peers have taken much of the rest by then.
+    reads = min(max(own_count, LISTING_COST_IN_READS), candidate_count)
+    return math.ceil(reads * 0.75)
 
 
-def ttl_class(candidate: Candidate) -> int:
-    """Return a number that groups candidates whose times to live differ by under a fifth."""
-    entry = candidate.entry
-    return 0 if entry.expires is None else int(4 * math.log2(max(entry.expires - entry.due, 4)))
+def _round_by_row(rows: list[TableRow]) -> dict[TableRow, int]:
+    """Return for each row how many earlier rows its tenant has."""
+    counts: Counter[str] = Counter()
+    rounds = {}
+    for row in rows:
+        rounds[row] = counts[row.candidate.tenant]
+        counts[row.candidate.tenant] += 1
+    return rounds
 
 
 def _hash_entry_key(key: str) -> str:

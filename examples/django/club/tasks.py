@@ -31,7 +31,7 @@ def remind(meeting):
         send_mail(f"Soon: {meeting}", "See you there.", None, [member.email])
 
 
-@tasks.task("report")
+@tasks.task("report", fair=True)  # a pile of reports takes turns with the mails
 def report(context):
     members = Member.objects.all()
     providers = Counter()

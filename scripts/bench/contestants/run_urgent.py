@@ -24,10 +24,11 @@ Handler = Callable[[int], None]
 class BusyBuquet(Buquet):
     """buquet with default settings."""
 
-    def __init__(self, path: str, bulk: Handler, urgent: Handler) -> None:
+    def __init__(self, path: str, bulk: Handler, urgent: Handler, *, is_fair: bool) -> None:
         super().__init__(path)
-        self.bulk = self.tasks.task("bulk")(bulk)
-        self.urgent = self.tasks.task("urgent")(urgent)
+        # The backlog is one customer's, and each other task has a customer of its own.
+        self.bulk = self.tasks.task("bulk", fair=is_fair and (lambda: "import"))(bulk)
+        self.urgent = self.tasks.task("urgent", fair=is_fair and "number")(urgent)
 
     def fill(self, backlog: int) -> None:
         """Store the backlog as single tasks."""
@@ -115,8 +116,9 @@ class BusyDay:
             self.started[number] = perf_counter()
             pause(URGENT_TASK_SECONDS * Random(number).uniform(0.5, 1.5))
 
-        kind = {"buquet": BusyBuquet, "huey": BusyHuey}[self.given.queue]
-        return kind(self.given.path, bulk, urgent)
+        if self.given.queue == "huey":
+            return BusyHuey(self.given.path, bulk, urgent)
+        return BusyBuquet(self.given.path, bulk, urgent, is_fair=self.given.fair)
 
     def _work(self) -> None:
         self._connect().start_threads()
@@ -149,6 +151,7 @@ def main() -> None:
     parser.add_argument("--takes", type=float, required=True, help="their mean seconds")
     parser.add_argument("--priority", type=int, default=0)
     parser.add_argument("--ttl", type=float)
+    parser.add_argument("--fair", action="store_true", help="let tenants take turns; buquet only")
     parser.add_argument("--settling", type=float, default=5, help="seconds before the first submit")
     print(json.dumps(BusyDay(parser.parse_args()).run()))
 

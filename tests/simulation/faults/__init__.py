@@ -8,8 +8,9 @@ from tests.simulation.faults import (
     prompt,
     protocol,
     resume,
+    tenants,
 )
 
-MODULES = (protocol, features, progress, prompt, resume, forgetting, journaling)
+MODULES = (protocol, features, progress, prompt, resume, forgetting, journaling, tenants)
 CATALOGS = [module.catalog for module in MODULES]
 FAULTS = {fault.name: fault for each in CATALOGS for fault in each.faults}

@@ -2,7 +2,7 @@
 
 from buquet.core.model import TaskStatus
 from buquet.errors import DamagedObject
-from buquet.worker.scheduler.ready_queue import LATE, WAITING, LaneKey
+from buquet.worker.scheduler.lanes import LATE, WAITING, LaneKey
 from buquet.worker.scheduler.table import TableRow
 from tests.simulation.faults.planting import Catalog, altered
 

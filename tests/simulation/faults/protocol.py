@@ -14,7 +14,8 @@ from buquet.errors import StoreError, StoreUnclear
 from buquet.ledger.compare_and_set import Lost
 from buquet.ledger.worker_records import EXPIRED_LEASE_CACHE_TTL
 from buquet.sweeper.repair import repair_index
-from buquet.worker.scheduler.ready_queue import LATE, OWN
+from buquet.worker.scheduler.lanes import LATE
+from buquet.worker.scheduler.tiers import OWN
 from tests.simulation.faults.planting import (
     Catalog,
     altered,

@@ -1,0 +1,130 @@
+"""Lanes: the groups of candidates of which a worker keeps only the front, and their cuts.
+
+One cut for all candidates would hide a new task that should go first behind an old backlog. So
+whatever decides the order, apart from age, has a lane or a cut of its own.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection
+from typing import NamedTuple
+
+from attrs import define, field
+
+from buquet.core.keys import EntrySortKey
+from buquet.worker.messages import Candidate
+
+ALL_TENANTS = "*"
+
+
+class LaneKey(NamedTuple):
+    """Identifies a lane by what its candidates have in common.
+
+    They wait for the same things, so if the lane's first candidate may not start, none may.
+    """
+
+    priority: float
+    ttl_class: int = 0
+    kind: str = ""
+    """The kind of the lane's tasks, if that kind has a shared or per-process limit; else empty."""
+    limit: str = ""
+    """The key of the tasks' shared limit, if the worker is using it or asking for it; else
+    empty."""
+
+
+LATE = LaneKey(-math.inf, kind="(late)")
+"""The lane of the batches that are read only to expire their tasks."""
+
+WAITING = LaneKey(-math.inf, kind="(waiting)")
+"""The lane of the batches whose shared limit will have no room for a while. They stay in the table,
+but not in the ready queue. In an ordinary lane, they would hide tasks that may start behind its
+cut."""
+
+
+@define
+class Lane:
+    """The range of the index that a lane's candidates cover, and when the lane needs a refill."""
+
+    first_position: EntrySortKey | None = None
+    last_position: EntrySortKey | None = None
+    """The index position of the lane's last due candidate, when the table was last arranged."""
+    cut: EntrySortKey | None = None
+    """The position from which the lane's entries may be missing from memory."""
+    tasks: int = 0
+    """About how many tasks the lane has, including those whose entries did not fit in memory."""
+    reads_until_refill: float = math.inf
+    refill_needed_at: float = math.inf
+    """When the lane's entries must be listed again. That happens sooner if `reads_until_refill`
+    reaches 0."""
+    is_refilling: bool = False
+    cuts: dict[str, EntrySortKey] = field(factory=dict)
+    """The cut of each tenant, since one import must not hide the others' later entries. If not even
+    each tenant's first entry fits, there is a cut for `ALL_TENANTS`."""
+    _refilled_tenants: Collection[str] = ()
+    """The tenants that were cut when the last refill began."""
+    rows_per_tenant: int = 0
+    """How many rows a tenant was left with when the lane was last cut."""
+    reads_by_tenant_until_refill: dict[str, int] = field(factory=dict)
+
+    def hides(self, candidate: Candidate) -> bool:
+        """Return whether a candidate lies beyond a cut."""
+        cuts = (self.cuts.get(candidate.tenant), self.cuts.get(ALL_TENANTS))
+        return any(cut and candidate.entry.position >= cut for cut in cuts)
+
+    def add_cut(self, tenant: str, position: EntrySortKey, *, max_cuts: int) -> None:
+        """Record that a tenant's entries may be missing from a position on."""
+        self.cut = min(self.cut or position, position)
+        self.cuts[tenant] = min(self.cuts.get(tenant, position), position)
+        if len(self.cuts) > max_cuts:  # or a worker that reads nothing would collect them
+            self.cuts = {ALL_TENANTS: self.cut}
+
+    def begin_refill(self) -> None:
+        """Remove the cuts, so that a scan can add the entries beyond them."""
+        self._refilled_tenants = tuple(self.cuts)
+        self.cuts = {}
+        self.cut = None
+        self.refill_needed_at = math.inf
+        self.is_refilling = True
+
+    @property
+    def refill_end(self) -> EntrySortKey | None:
+        """The position at which a refill may stop, since the lane is full again; else None."""
+        if ALL_TENANTS in self.cuts:
+            return self.cuts[ALL_TENANTS]
+        is_full = self.cuts and all(tenant in self.cuts for tenant in self._refilled_tenants)
+        return max(self.cuts.values()) if is_full else None
+
+    def count_read_of(self, tenant: str) -> None:
+        """Make a refill due if one tenant is running low, though the lane as a whole is not."""
+        self.reads_by_tenant_until_refill[tenant] -= 1
+        if self.reads_by_tenant_until_refill[tenant] <= 0:
+            self.reads_until_refill = 0
+
+    @property
+    def is_partial(self) -> bool:
+        """Whether some of the lane's entries may be missing from memory."""
+        return self.cut is not None or self.is_refilling
+
+    @property
+    def refill_at(self) -> float:
+        """When to list the lane's oldest entries again."""
+        return 0 if self.reads_until_refill <= 0 else self.refill_needed_at
+
+    def with_hidden_tasks(self, candidates: list[Candidate]) -> list[Candidate]:
+        """Return the candidates, with the tasks beyond the cuts added to one of them.
+
+        Without those tasks, a deadline behind a long backlog would seem safe. They go to the last
+        candidate of a cut tenant, whose deadline is most like theirs.
+        """
+        hidden_tasks = max(self.tasks - sum(each.tasks for each in candidates), 0)
+        of_cut_tenants = (each for each in reversed(candidates) if each.tenant in self.cuts)
+        last_candidate = next(of_cut_tenants, candidates[-1])
+        stand_in = last_candidate._replace(tasks=last_candidate.tasks + hidden_tasks)
+        return [stand_in if each is last_candidate else each for each in candidates]
+
+
+def ttl_class(candidate: Candidate) -> int:
+    """Return a number that groups candidates whose times to live differ by under a fifth."""
+    entry = candidate.entry
+    return 0 if entry.expires is None else int(4 * math.log2(max(entry.expires - entry.due, 4)))

@@ -1,0 +1,187 @@
+"""Decides which tenant goes next, so that the backlog of one holds up no other.
+
+By age alone, a customer waits for the whole of another's import. So each tenant's batches have a
+heap of their own, and the tenants take turns. The tenant with the fewest claims goes first, or long
+tasks would come to hold every thread. Among equals, a new tenant goes first, and then the tenant
+whose last turn is longest ago.
+
+The tenants of a lane stand in heaps too, so that a choice among thousands looks at few. All tasks
+without `fair` are the tenant "", whose batches stay in the ready queue's own heaps.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Collection
+from heapq import heappop, heappush
+from typing import NamedTuple
+
+from attrs import define, field
+
+from buquet.worker.messages import Candidate
+from buquet.worker.scheduler.lanes import LaneKey
+from buquet.worker.scheduler.roster import Roster
+from buquet.worker.scheduler.tiers import HeapItem
+
+MAX_NEW_TENANTS_IN_A_ROW = 7
+"""After this many turns of new tenants, another tenant goes first. Otherwise an endless stream of
+new tenants would starve all backlogs."""
+
+
+@define(eq=False)
+class _Standing:
+    """What decides a tenant's place in this worker."""
+
+    is_new: bool = True
+    """Whether the tenant has had no turn here since it last had nothing to run."""
+    claims: int = 0
+    """Its tasks that are running or claimed, and its batches that are being read."""
+    turn: int = 0
+    """The number of its last turn."""
+
+
+class _Place(NamedTuple):
+    """A tenant's place in a lane, with its next batch. The least goes first."""
+
+    negated_priority: int
+    claims: int
+    is_new: bool
+    order: tuple[float, float]
+    item: HeapItem
+
+
+@define(eq=False)
+class RoundRobin:
+    """The tenants that have due batches or claims in one worker."""
+
+    _roster: Roster
+    heaps: dict[str, dict[LaneKey, list[HeapItem]]] = field(factory=dict)
+    """The queued batches, by tenant and lane."""
+    _standings: defaultdict[str, _Standing] = field(
+        factory=lambda: defaultdict(_Standing, {"": _Standing(is_new=False)})
+    )
+    _lines: dict[tuple[LaneKey, bool], list[_Place]] = field(factory=dict)
+    """For each lane, a heap of its new tenants' places and a heap of the others'."""
+    _places: dict[tuple[LaneKey, str], _Place] = field(factory=dict)
+    """The current places, by lane and tenant. Any other place in a line is outdated."""
+    _last_turn: int = 0
+    _new_tenants_in_a_row: int = 0
+
+    def __contains__(self, tenant: str) -> bool:
+        return tenant in self._standings
+
+    def first(
+        self, may_start: Callable[[Candidate], bool], plain_item: HeapItem | None
+    ) -> HeapItem | None:
+        """Return the next batch that may start, given the first such batch without `fair`."""
+        places = [line[0] for line in self._lines.values()]
+        if plain_item:
+            places.append(self._place_of(plain_item))
+        new_tenants_go_first = self._new_tenants_in_a_row < MAX_NEW_TENANTS_IN_A_ROW
+
+        def sort_key(place: _Place) -> tuple[int, int, bool, _Place]:
+            goes_second = place.is_new != new_tenants_go_first
+            return place.negated_priority, place.claims, goes_second, place
+
+        places.sort(key=sort_key)
+        items = (place.item for place in places)
+        return next((item for item in items if may_start(item.candidate)), None)
+
+    def count_with(self, tenant: str) -> int:
+        """Return how many tenants divide the free threads: this one, and those with batches."""
+        return len(self.heaps) + (tenant not in self.heaps)
+
+    def heads(self) -> list[Candidate]:
+        """Return the first candidate of each line."""
+        return [line[0].item.candidate for line in self._lines.values()]
+
+    def _place_of(self, item: HeapItem) -> _Place:
+        standing = self._standings[item.candidate.tenant]
+        order = self._order_among_new_tenants(item) if standing.is_new else (standing.turn, 0)
+        return _Place(item.negated_priority, standing.claims, standing.is_new, order, item)
+
+    def _order_among_new_tenants(self, item: HeapItem) -> tuple[float, float]:
+        """Put the new tenants of this worker's share first, oldest first.
+
+        Their shares go by tenant, and not by batch. A tenant with a batch in each share would
+        otherwise take a first turn in each worker, while other tenants wait for their first.
+        """
+        candidate = item.candidate
+        if self._roster.fleet_position(candidate.entry.task_type).owns(candidate.tenant):
+            return 0, candidate.due
+        return 1 + item.rank, item.age
+
+    # --- batches
+
+    def push(self, item: HeapItem, lane: LaneKey) -> None:
+        """Queue a tenant's batch."""
+        tenant = item.candidate.tenant
+        heap = self.heaps.setdefault(tenant, {}).setdefault(lane, [])
+        heappush(heap, item)
+        if heap[0] is item:
+            self._line_up(tenant, lane)
+
+    def discard_outdated(
+        self, tenant: str, lane: LaneKey, is_outdated: Callable[[HeapItem], bool]
+    ) -> None:
+        """Discard the batches at the front of a tenant's heap that are no longer queued."""
+        heaps = self.heaps.get(tenant, {})
+        heap = heaps.get(lane)
+        if not (heap and is_outdated(heap[0])):
+            return
+        while heap and is_outdated(heap[0]):
+            heappop(heap)
+        if heap:
+            self._line_up(tenant, lane)
+            return
+        del heaps[lane]
+        if not heaps:
+            del self.heaps[tenant]
+        self._drop_place(lane, self._places.pop((lane, tenant)))
+
+    def clear(self) -> None:
+        """Remove all batches. The tenants keep their standing."""
+        self.heaps = {}
+        self._lines = {}
+        self._places = {}
+
+    def _line_up(self, tenant: str, lane: LaneKey) -> None:
+        """Give a tenant a new place in a lane, since its standing or its next batch has changed."""
+        previous_place = self._places.get((lane, tenant))
+        place = self._places[lane, tenant] = self._place_of(self.heaps[tenant][lane][0])
+        heappush(self._lines.setdefault((lane, place.is_new), []), place)
+        if previous_place:
+            self._drop_place(lane, previous_place)
+
+    def _drop_place(self, lane: LaneKey, place: _Place) -> None:
+        """Keep outdated places from the front of a line, after one of them has become outdated."""
+        line = self._lines[lane, place.is_new]
+        while line and self._places.get((lane, line[0].item.candidate.tenant)) is not line[0]:
+            heappop(line)
+        if not line:
+            del self._lines[lane, place.is_new]
+
+    # --- events
+
+    def count_claims(self, tenant: str, count: int) -> None:
+        """Count a tenant's claims or reads. A negative count ends them."""
+        self._standings[tenant].claims += count
+        for lane in self.heaps.get(tenant, ()):
+            self._line_up(tenant, lane)
+
+    def note_turn(self, tenant: str, claims: int) -> None:
+        """Record that a tenant's tasks are being claimed, which sends it to the back."""
+        standing = self._standings[tenant]
+        self._new_tenants_in_a_row = self._new_tenants_in_a_row + 1 if standing.is_new else 0
+        self._last_turn += 1
+        standing.is_new = False
+        standing.turn = self._last_turn
+        standing.claims += claims
+        for lane in self.heaps.get(tenant, ()):
+            self._line_up(tenant, lane)
+
+    def keep_only(self, tenants: Collection[str]) -> None:
+        """Forget all other tenants that have no claims. Call it only while no batch is queued."""
+        for tenant, standing in tuple(self._standings.items()):
+            if tenant and tenant not in tenants and not standing.claims:
+                del self._standings[tenant]

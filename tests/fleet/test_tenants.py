@@ -1,0 +1,284 @@
+"""With `fair`, the backlog of one tenant holds up no other."""
+
+from collections import Counter
+
+import pytest
+
+from buquet import Limit, RetryPolicy
+from buquet.worker.scheduler import table
+from tests.fleet import test_expiry, test_order, test_urgent
+from tests.fleet.fleet import Fleet
+from tests.fleet.tenants import THREADS, Job, Site, draw, ideal, ideal_starts, run
+
+LONG, HEAVY = pytest.mark.long, pytest.mark.heavy
+
+small_table = test_order.small_table
+
+
+def test_the_ideal_round_robin_serves_whom_it_has_served_least_lately():
+    jobs = [Job(0, "a", 1)] * 3 + [Job(0, "b", 1)] * 2 + [Job(2.5, "c", 1), Job(9, "a", 1)]
+
+    assert ideal_starts(jobs, threads=1) == [0, 2, 5, 1, 4, 3, 9]
+
+
+def case(mark, **values):
+    name = " ".join(f"{name}={value}" for name, value in values.items())
+    return pytest.param(values, marks=mark, id=name)
+
+
+BACKLOGS = [
+    case((), size=200, table=100),
+    case(LONG, imports=5, size=80, table=100),
+    case(LONG, imports=20, size=40, takes=0.25),
+    case(LONG, imports=20, size=100, takes=0.25, batch_size=100),
+    case(LONG, imports=20, size=8, takes=60),
+    case(LONG, imports=5, size=20, takes=60, batch_size=10),
+    case(LONG, imports=300, size=2, table=400),
+    case(LONG, workers=4, size=800, table=200),
+    case(LONG, workers=4, imports=5, size=600, batch_size=100),
+    case(LONG, workers=4, imports=20, size=50, table=400),
+    case(LONG, workers=4, imports=20, size=8, takes=60, small_load=0.1),
+    case(LONG, workers=4, imports=5, size=50, takes=20, small_size=3, small_load=0.1),
+    case(LONG, workers=4, imports=400, size=6, table=1000),
+    case(HEAVY, workers=4, imports=2000, size=1),
+    *(
+        case(HEAVY, workers=workers, imports=imports, size=6000 // imports, batch_size=batch_size)
+        for workers in (1, 4)
+        for imports, batch_size in ((1, 1), (1, 100), (5, 1), (20, 1), (20, 100), (2000, 1))
+    ),
+    case(HEAVY, workers=4, imports=20, size=400, takes=0.25),
+    case(HEAVY, workers=4, imports=20, size=60, takes=60),
+    case(HEAVY, imports=1, size=400, takes=60, batch_size=100),
+]
+
+
+@pytest.mark.timeout(600)  # the largest take a minute of CPU time, on cores that others share
+@pytest.mark.parametrize("backlog", BACKLOGS)
+def test_small_tenants_pass_imports_at_little_cost(monkeypatch, backlog):
+    backlog = dict(backlog)
+    monkeypatch.setattr(table, "MAX_CANDIDATES", backlog.pop("table", table.MAX_CANDIDATES))
+    workers, batch_size = backlog.get("workers", 1), backlog.pop("batch_size", 1)
+    jobs = draw(**backlog)
+
+    fair = run(jobs, workers, batch_size, fair="tenant")
+    by_age = run(jobs, workers, batch_size)
+
+    assert fair.p95 <= 2 * ideal(jobs, workers * THREADS).p95 + 5
+    assert fair.end <= 1.15 * by_age.end
+    assert batch_size > 1 or fair.price <= 1.05 * by_age.price
+
+
+def durations(fleet, count, takes=1):
+    return [fleet.vary(takes) for _ in range(count)]
+
+
+def busy_site(fleet, workers=1, size=200, threads=THREADS, **options):
+    """Return a site whose workers are in the middle of an import."""
+    site = Site(fleet, ("work", "reset"), **{"fair": "tenant"} | options)
+    site.submit("import", durations(fleet, size))
+    site.start(workers, threads=threads)
+    fleet.run(3)
+    return site
+
+
+def longest_wait(fleet, task_ids, seconds=10):
+    fleet.run(seconds)
+    return max(fleet.waits.get(task_id, seconds) for task_id in task_ids)
+
+
+@pytest.mark.parametrize(("fair", "passes"), [(None, False), (True, True)])
+def test_only_with_fair_does_a_type_pass_the_backlog_of_another(fleet, fair, passes):
+    site = busy_site(fleet, fair=fair)
+
+    assert (longest_wait(fleet, site.submit("", [1], "reset")) < 2) == passes
+
+
+def test_a_tenant_passes_an_import_that_fills_the_table(fleet, small_table):
+    site = busy_site(fleet, threads=1)
+
+    assert longest_wait(fleet, site.submit("small", [1])) < 3
+
+
+def test_a_task_from_a_producer_without_the_code_belongs_to_its_type(fleet):
+    fleet.start(types=("work", "reset"), limits={"fair": lambda takes: takes})
+    for takes in durations(fleet, 200):
+        fleet.submit(takes)
+
+    assert longest_wait(fleet, [fleet.submit(1, "reset")]) < 2
+
+
+def test_tasks_without_fair_are_one_tenant_and_keep_their_order(fleet):
+    site = busy_site(fleet, threads=1, size=30)
+    for task_type in ("plain", "other"):
+        fleet.workers[0].task(task_type)(site.handle)
+    ids = [site.submit("", [1], task_type)[0] for task_type in ["plain"] * 4 + ["other"] * 4]
+
+    fleet.run(25)
+
+    places = [list(fleet.waits).index(task_id) for task_id in ids]
+    assert places == list(range(places[0], places[0] + 16, 2))
+
+
+def test_short_tasks_keep_three_of_eight_threads_beside_long_ones(fleet, small_table):
+    site = Site(fleet, fair="tenant")
+    site.submit("videos", durations(fleet, 100, takes=30))
+    thumbnails = site.submit("thumbnails", durations(fleet, 400, takes=0.5))
+    site.start()
+
+    fleet.run(400 * (0.5 + 3 * fleet.latency) / 3 + 5)
+
+    assert fleet.waits.keys() >= set(thumbnails)
+
+
+@pytest.mark.parametrize("workers", [1, pytest.param(4, marks=LONG)])
+@pytest.mark.parametrize(
+    ("options", "seconds_per_start"),
+    [
+        ({"concurrency": 1}, 1),
+        ({"rate": "1/s"}, 1),
+        ({"limit": Limit("all", concurrency=1)}, 1),
+        ({"limit": Limit("all", rate="2/s")}, 0.5),
+        ({"limit": Limit("all", rate="12/m")}, 5),
+        ({"limit": Limit("each", concurrency=4, per="tenant")}, 0.25),
+    ],
+    ids=["local slot", "local rate", "shared slot", "shared rate", "slow rate", "per tenant"],
+)
+def test_tenants_take_turns_under_a_limit(fleet, small_table, workers, options, seconds_per_start):
+    site = busy_site(fleet, workers, size=300, **options)
+    ids = site.submit("small", durations(fleet, 3))
+    bound = 2 * (6 * seconds_per_start) + 5  # ideally, they get every other start
+
+    assert longest_wait(fleet, ids, bound) < bound
+
+
+def test_a_batch_leaves_free_threads_to_other_tenants(fleet):
+    site = Site(fleet, fair="tenant")
+    batches = [site.submit(tenant, [60] * 20, batch_size=20) for tenant in "abcd"]
+    site.start()
+
+    fleet.run(5)
+
+    assert [len(fleet.waits.keys() & task_ids) for task_ids in batches] == [2] * 4
+
+
+def test_tenants_take_turns_in_another_queue(fleet):
+    site = Site(fleet, fair="tenant", other_queues=["bulk"])
+    site.submit("import", durations(fleet, 200), queue_name="bulk")
+    site.start()
+    fleet.run(3)
+
+    assert longest_wait(fleet, site.submit("small", [1], queue_name="bulk")) < 2
+
+
+def test_unique_retried_replayed_and_dependent_tasks_pass_an_import(fleet):
+    site = Site(fleet, fair="tenant")
+    fleet.handler = lambda input, context: site.handle(input, context) or 1 / input["takes"]
+    site.submit("import", durations(fleet, 400))
+    site.start()
+    [failing] = site.submit("a", [0], max_retries=1, retry_policy=RetryPolicy())
+    [unique] = site.submit("b", [1], unique=True)
+    [dependent] = site.submit("c", [1], depends_on=unique)
+    fleet.run(12)
+    assert (fleet.queue.get(failing).status, fleet.queue.get(failing).attempt) == ("failed", 2)
+    assert fleet.queue.get(dependent).status == "completed"
+
+    fleet.queue.replay(failing)
+    fleet.run(3)
+
+    assert site.starts[failing] > fleet.engine.time - 3
+
+
+def test_a_higher_priority_waits_for_no_turn(fleet):
+    site = Site(fleet, fair="tenant")
+    site.submit("small", [1])
+    urgent = site.submit("import", durations(fleet, 10), priority=1)
+    site.start(threads=1)
+    fleet.finish()
+
+    assert list(fleet.waits)[:10] == urgent
+
+
+def test_deadlines_at_risk_wait_for_no_turn(fleet, small_table):
+    site = Site(fleet, fair="tenant")
+    for tenant in range(10):
+        site.submit(tenant, durations(fleet, 40))
+    ids = site.submit("codes", durations(fleet, 200), ttl_seconds=45)
+    site.submit("small", [1])
+    site.start()
+
+    fleet.run(45)
+
+    assert fleet.waits.keys() >= set(ids)
+
+
+def test_an_import_at_risk_leaves_threads_to_other_tenants(fleet):
+    site = busy_site(fleet, size=300, ttl=60)
+    fleet.run(5)
+
+    assert longest_wait(fleet, site.submit("small", durations(fleet, 4))) < 5
+
+
+@LONG
+@pytest.mark.parametrize("fair", [True, lambda takes: int(bool(takes))], ids=["type", "argument"])
+@pytest.mark.parametrize(
+    ("test", "arguments"),
+    [
+        (test_urgent.test_deadlines_beside_a_backlog, (1, 20, 1, "none")),
+        (test_urgent.test_deadlines_beside_a_backlog, (1, 1, 20, "mixed")),
+        (test_urgent.test_deadlines_beside_a_backlog, (4, 20, 1, "equal")),
+        (test_urgent.test_a_new_deadline_is_at_risk_at_once_though_no_task_has_ended_yet, ()),
+        (test_urgent.test_a_new_deadline_passes_no_earlier_one, ()),
+        (test_urgent.test_the_turn_of_an_old_batch_takes_only_its_quarter, ()),
+        (test_urgent.test_a_backlog_that_runs_by_deadline_is_owed_no_further_thread, ()),
+        (test_order.test_tasks_at_risk_run_by_deadline_and_leave_every_fourth_start, ()),
+        (test_order.test_a_limit_puts_a_task_at_risk, ()),
+        (test_expiry.test_whatever_a_task_waits_for, (1,)),
+    ],
+)
+def test_the_tests_of_deadlines_pass_with_fair(fleet, monkeypatch, fair, test, arguments):
+    def start(fleet, *arguments, limits=None, start=Fleet.start, **settings):
+        start(fleet, *arguments, limits={"fair": fair, **(limits or {})}, **settings)
+
+    monkeypatch.setattr(Fleet, "start", start)
+
+    test(fleet, *arguments)
+
+
+def test_an_endless_stream_of_new_tenants_starves_no_import(fleet):
+    site = busy_site(fleet)
+    for tenant in range(400):  # twice as many as the worker can run
+        site.submit(tenant, durations(fleet, 1))
+        fleet.run(1 / 16)
+
+    recent_ids = list(fleet.waits)[-100:]
+    tenants = Counter(fleet.queue.get(task_id).input["tenant"] for task_id in recent_ids)
+    assert tenants["import"] >= 8
+
+
+def test_a_worker_forgets_the_tenants_that_it_has_served(fleet, small_table):
+    site = busy_site(fleet, size=50)
+    scheduler = fleet.workers[0]._run.dispatcher._scheduler
+    for tenant in range(400):
+        site.submit(tenant, [0.5])
+    fleet.run(6)
+    assert len(scheduler._round_robin._standings) <= 2 * table.MAX_CANDIDATES + THREADS
+
+    fleet.finish()
+    fleet.run(30)
+
+    assert list(scheduler._round_robin._standings) == [""]
+    assert not scheduler._round_robin._places
+    assert not any(tenant for times in scheduler._queue._reached_due_times for _, tenant in times)
+
+
+@LONG
+def test_the_share_of_a_stuck_worker_takes_its_turns(fleet):
+    site = Site(fleet, fair="tenant")
+    site.start(threads=1)
+    site.submit("stuck", [3600])
+    fleet.run(1)
+    site.submit("import", durations(fleet, 200))
+    site.start(threads=1)
+    fleet.run(10)
+
+    assert longest_wait(fleet, site.submit("small", durations(fleet, 6)), 40) < 40

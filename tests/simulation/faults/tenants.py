@@ -1,0 +1,14 @@
+"""Planted faults of the round robin: a tenant's tasks would wait beside a free thread."""
+
+from tests.simulation.faults.planting import Catalog
+
+catalog = Catalog("tenants")
+wrap = catalog.wrap
+
+
+@wrap("idle", "a tenant gets one task at a time", "worker.scheduler.round_robin.RoundRobin.first")
+def _(first, round_robin, may_start, plain_item):
+    def is_without_claims(batch):
+        return not round_robin._standings[batch.tenant].claims
+
+    return first(round_robin, lambda each: is_without_claims(each) and may_start(each), plain_item)
