@@ -57,8 +57,8 @@ def _whatever_the_deadline(remove_reorderable, queue, now):
 
 
 def _from_the_present(begin_refill, table, now):
-    lanes, _, until = begin_refill(table, now)
-    return lanes, (now, "z"), until
+    lanes, _ = begin_refill(table, now)
+    return lanes, (now, "z")
 
 
 def _as_already_held(read, context, candidate, *rest, **options):
