@@ -127,7 +127,8 @@ class TaskContext:
         """Report progress. Others see it within a second on SQLite, and within three on S3.
 
         It does not wait for the store, so call it as often as you like. The task's next attempt
-        finds the last report in `task.last_progress`.
+        finds the last report in `task.last_progress`. A rollback of your database does not undo a
+        report, so commit each step before you report it.
 
         Args:
             fraction: from 0 to 1. A near miss is clamped.
