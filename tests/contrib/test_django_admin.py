@@ -14,7 +14,7 @@ from django.db import transaction
 from django.test import Client, override_settings
 from django.urls import path
 
-from buquet import Queue, TaskStatus, Worker
+from buquet import Queue, RescheduleError, TaskStatus, Worker
 from buquet.contrib.django import get_queue
 from tests.contrib.django_site.settings import BACKEND
 from tests.contrib.django_site.shop.tasks import add, note
@@ -212,3 +212,18 @@ def test_a_view_polls_progress_and_result(queue: Queue) -> None:
     running = {"status": "running", "done": False, "fraction": 0.5, "data": [30]}
     assert Client().get(url).json() == {"status": "completed", "done": True, "result": running}
     assert Client().get("/state/nonsense").status_code == 404
+
+
+@pytest.mark.usefixtures("_migration_guide")
+def test_a_view_keeps_the_progress_of_a_task_that_waits_to_resume(queue: Queue) -> None:
+    url, worker = f"/state/{queue.submit('job').id}", Worker(queue, check=False)
+
+    @worker.task("job")
+    def job(input, context):
+        context.report_progress(0.5, data=[30])
+        raise RescheduleError(delay_seconds=3600)
+
+    worker.drain()
+
+    waiting = {"status": "pending", "done": False, "fraction": 0.5, "data": [30]}
+    assert Client().get(url).json() == waiting

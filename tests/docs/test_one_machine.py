@@ -26,6 +26,14 @@ EMAIL_BACKEND = "django.core.mail.backends.filebased.EmailBackend"
 EMAIL_FILE_PATH = BASE_DIR / "mail"
 """
 
+REMOVED = """
+from datetime import UTC, datetime
+
+@tasks.periodic(every=60, starts_at=datetime(2100, 1, 1, tzinfo=UTC))
+@tasks.task
+def empty_trash(): ...
+"""
+
 
 class Machine:
     """Runs the page's commands in a folder, and does Docker's part."""
@@ -101,8 +109,13 @@ def test_the_site_runs_tasks_mails_failures_and_is_restored(place, tmp_path):
     with closing(Machine(tmp_path, services)) as machine:
         machine.run(create)
         add_the_code_of_the_page(tmp_path, files)
+        code = (module := tmp_path / "shop/tasks.py").read_text()
+        module.write_text(code + REMOVED)
+        machine.run("python manage.py buquet schedule sync")  # as a worker of the last deploy did
+        module.write_text(code)
         machine.run(start + fail)
         with connect(path=tmp_path / "data/queue.db") as queue:
+            assert not list(queue.schedules)
             await_true(lambda: sum(task.status.is_final for task in queue.list()) == 3, 60)
             assert len(queue.workers()) == 1
             machine.run(back_up + stop)
