@@ -390,7 +390,15 @@ class DamagedObject(BuquetError):
 
 
 class LossyValueWarning(UserWarning):
-    """Issued if an argument or result can be stored as JSON, but loses information that way."""
+    """Issued if an argument or result can be stored as JSON, but loses information that way.
+
+    That is so if a private attribute is left out, a tuple becomes a list, an annotated
+    `defaultdict` becomes a `dict`, or `request.POST` loses its repeated values. A SQLAlchemy
+    dataclass arrives as a copy that no session saves. In a result, a `SecretStr` stays masked, and
+    an unsupported time zone becomes an offset.
+
+    With `-W error`, this stops a submit, but never a result, since the work is done.
+    """
 
 
 class HandlerOutdated(BuquetError):

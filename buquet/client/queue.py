@@ -664,7 +664,8 @@ class Queue:
         """Keep workers from starting tasks of a type, a named queue or any type.
 
         The pause lasts until `resume`, or for `duration`. It never shortens a pause that is there,
-        and a duration of 0 does nothing.
+        and a duration of 0 does nothing. A pause that ends within a second of the new one stands
+        for both, so that handlers that meet the same error share a write.
 
         Workers notice within seconds. Running tasks continue, and deadlines still apply.
         To pause one function of a Django queue, pass its dotted path. Workers of 0.3 and earlier

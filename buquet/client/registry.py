@@ -385,7 +385,9 @@ class TaskFunction(Generic[P, R]):
     def prepare(self, *args: P.args, **kwargs: P.kwargs) -> tuple[str, Any, SubmitOptions]:
         """Capture a call as `submit` would, for `Queue.submit_many` with different tasks.
 
-        It copies the arguments and options, and runs the queue's submit middleware.
+        It copies the arguments and options, and runs the queue's submit middleware, so each call
+        keeps its own tenant or language. The middleware runs again around `submit_many`, but adds
+        no headers to such calls.
 
         Raises:
             TypeError: if the function does not take these arguments.

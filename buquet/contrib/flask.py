@@ -127,10 +127,14 @@ class Buquet(Registry):
         `BUQUET_URL` is its URL, and any other `BUQUET_…` an option of `connect`. Nothing is sent to
         the store yet, so a server may fork after this.
 
+        A test can also set `BUQUET_URL` after this. If it turns on `TESTING` only then, it gets a
+        queue in memory.
+
         Args:
             app: the app.
             sessions: all its `scoped_session` objects, apart from that of Flask-SQLAlchemy. Without
-                this, they are searched for when a task or a hook runs in its caller's thread.
+                this, they are searched for once, when a task or a hook runs in its caller's thread.
+                That misses one that is created later, or that `gc.freeze` hides.
 
         Raises:
             TypeError: if `sessions` is not a list of `scoped_session` objects.

@@ -58,6 +58,13 @@ def submit_on_commit(
     the commit. A task that is refused then, as when its dependency was rolled back, is logged. If
     the store fails, `commit` raises a `StoreError`, with its data saved.
 
+    Only the session's commit counts, even if its connection has an outer transaction that may
+    still roll back. On SQLite, savepoints need the set-up that SQLAlchemy describes in
+    https://docs.sqlalchemy.org/en/20/dialects/sqlite.html.
+
+    In immediate mode, the task runs at the end of `commit`. Without Flask, it can't use its
+    caller's scoped session inside `with session.begin():`, so call `session.commit()` yourself.
+
     Args:
         task: what to submit: `send_welcome.prepare(user_id=12)`, or a task type, an input and
             perhaps options.

@@ -280,7 +280,10 @@ class Worker(HookDecorators):
         """Run tasks in a background thread, until `stop` is called or the program ends.
 
         It returns once the worker is running. At its end, the program waits up to `grace` for
-        running tasks. No signal handler is installed.
+        running tasks, or until a second Ctrl-C. No signal handler is installed.
+
+        Startup hooks run in the calling thread, and shutdown hooks in the worker's. After `stop`,
+        or after the worker has failed, the next call runs it again.
 
         It does nothing if it has already started the worker in this process, in the child of an
         isolated handler, or while `buquet worker` imports the module that calls it.
@@ -320,7 +323,9 @@ class Worker(HookDecorators):
             at_once: do not wait for running tasks, but release them.
             wait: return only once the results are stored and the shutdown hooks have run. It has
                 no effect in a handler, a hook, or a signal handler that interrupts `run`, `start`
-                or a write to the queue, since the worker may be waiting for those.
+                or a write to the queue, since the worker may be waiting for those. In any other
+                signal handler it waits, so the interrupted code must hold no lock that the worker
+                needs, such as that of a log handler.
         """
         self._stop.set()
         if isinstance(self._run, Run):

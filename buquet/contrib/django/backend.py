@@ -28,7 +28,12 @@ class BuquetBackend(QueueConfig, compat.BaseTaskBackend):  # type: ignore[misc]
     """Keeps the tasks of `django.tasks` in a queue of buquet.
 
     `OPTIONS` takes the options of `connect`, such as `url`, and the defaults that a `Registry`
-    takes, such as `max_retries`, `ttl` or `retry_on`.
+    takes, such as `max_retries`, `ttl` or `retry_on`. Of these, `queue_name` and `other_queues`
+    apply only to `@tasks.task`, which uses the backend `default`. A `@task` with `priority=0`
+    takes the default priority.
+
+    Several backends can share a store and a worker. Passing another `backend` to `using` changes
+    the defaults of the submit, such as `ttl`, but not those of the handler, such as `retry_on`.
     """
 
     task_class = BuquetTask

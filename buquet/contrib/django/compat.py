@@ -2,7 +2,8 @@
 
 Importing this raises `ImportError` where there is neither. A site on Django 6 may use both
 packages, as Wagtail does. Both read `TASKS`, and a backend can't tell which one is calling it. So
-buquet sends the signals of both, and its errors inherit from the error classes of both.
+buquet sends the signals of both, which each then logs, and its errors inherit from the error
+classes of both.
 """
 
 # The imports are for other modules.

@@ -215,6 +215,11 @@ class SiteRegistry(Registry):
     def options(self, **options: Unpack[HandlerOptions]) -> Callable[[_Task], _Task]:
         """Give a function of `django.tasks` the options of `task`. Put it above Django's `@task`.
 
+        `@task(max_retries=5)` works too, except on Django 6.0 and with other backends.
+
+        `ImmediateBackend` and `DummyBackend` ignore these options, and their context has no
+        progress or cancel checks. With them, `@tasks.task` functions still wait for `drain`.
+
         Raises:
             TypeError: if there is no such option.
             InvalidTask: if an option is out of range.

@@ -49,7 +49,8 @@ def make_worker(
 ) -> Worker:
     """Load the site, and create a worker for it.
 
-    It serves all backends in `TASKS` that use the same store as `alias`.
+    It serves all backends in `TASKS` that use the same store as `alias`. With `DEBUG`, each
+    attempt reloads templates, and starts with an empty `connection.queries`.
 
     Args:
         alias: a backend in `TASKS`.

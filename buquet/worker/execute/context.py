@@ -115,6 +115,9 @@ class TaskContext:
 
         It does nothing for a task that is past its deadline, which could not start again.
 
+        An exception group, as from `asyncio.TaskGroup`, releases the task too, if it holds nothing
+        but `WorkerStopping`.
+
         Raises:
             WorkerStopping: which the handler should not catch.
         """
