@@ -84,7 +84,7 @@ def site_files(port):
 @pytest.mark.timeout(300)
 def test_the_site_gets_through_a_refusal_and_a_hang_of_its_mail_server(tmp_path):
     create, start, *_ = blocks(ONE_MACHINE, "sh")
-    services = yaml.safe_load(*blocks(ONE_MACHINE, "yaml"))["services"]
+    services = yaml.safe_load(blocks(ONE_MACHINE, "yaml")[0])["services"]
 
     with closing(MailServer()) as server, closing(Machine(tmp_path, services)) as machine:
         machine.run(create)

@@ -108,7 +108,7 @@ def test_a_list_of_own_tasks_costs_what_the_table_says(follow, row):
 
 def test_a_group_is_counted_and_cancelled_while_it_runs(follow):
     recipe = follow("Progress and cancel of a group")
-    other = recipe.send_newsletter.using(headers={"group": "june"}).submit("ann@example.org")
+    other = recipe.send_letter.using(headers={"group": "june"}).submit("ann@example.org")
     passes = threading.Semaphore(20)
 
     @recipe.tasks.middleware
