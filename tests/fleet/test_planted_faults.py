@@ -245,6 +245,12 @@ FAULTS = [
         test_tenants.test_short_tasks_keep_three_of_eight_threads_beside_long_ones,
     ),
     noticed(
+        "claims count against a tenant however long it waits",
+        f"{ROUND_ROBIN}.RoundRobin.set_time",
+        skip,
+        test_tenants.test_a_long_task_does_not_starve_its_tenant,
+    ),
+    noticed(
         "new tenants always go first",
         f"{ROUND_ROBIN}.MAX_NEW_TENANTS_IN_A_ROW",
         10_000,

@@ -4,7 +4,7 @@ from collections import Counter
 
 import pytest
 
-from buquet import Limit, RetryPolicy
+from buquet import Limit, RetryPolicy, Worker
 from buquet.worker.scheduler import table
 from tests.fleet import test_expiry, test_order, test_urgent
 from tests.fleet.fleet import Fleet
@@ -128,6 +128,22 @@ def test_short_tasks_keep_three_of_eight_threads_beside_long_ones(fleet, small_t
     fleet.run(400 * (0.5 + 3 * fleet.latency) / 3 + 5)
 
     assert fleet.waits.keys() >= set(thumbnails)
+
+
+@pytest.mark.parametrize("fair", [None, "tenant"])
+@pytest.mark.parametrize(("task_type", "bound"), [("mail", 4), ("report", 65)])
+def test_a_long_task_does_not_starve_its_tenant(fleet, fair, task_type, bound):
+    site = Site(fleet, fair="tenant")
+    for name in ("mail", "report"):
+        Worker(fleet.queue, check=False).task(name, fair=fair)(site.handle)
+    site.start(threads=2)
+    for name in ("mail", "report"):
+        fleet.workers[0].task(name, fair=fair, timeout_seconds=7200)(site.handle)
+    site.submit("shop", [3600], "report")
+    site.submit("import", durations(fleet, 100))
+    fleet.run(2)
+
+    assert longest_wait(fleet, site.submit("shop", [0.1], task_type), bound) < bound
 
 
 @pytest.mark.parametrize("workers", [1, pytest.param(4, marks=LONG)])

@@ -11,6 +11,7 @@ without `fair` are the tenant "", whose batches stay in the ready queue's own he
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Callable, Collection
 from heapq import heappop, heappush
@@ -18,6 +19,7 @@ from typing import NamedTuple
 
 from attrs import define, field
 
+from buquet.worker.jobs import Claim
 from buquet.worker.messages import Candidate
 from buquet.worker.scheduler.lanes import LaneKey
 from buquet.worker.scheduler.roster import Roster
@@ -26,6 +28,14 @@ from buquet.worker.scheduler.tiers import HeapItem
 MAX_NEW_TENANTS_IN_A_ROW = 7
 """After this many turns of new tenants, another tenant goes first. Otherwise an endless stream of
 new tenants would starve all backlogs."""
+
+MAX_PASSED_OVER_SECONDS = 60.0
+"""A tenant's claims count against it only until it has waited twice as long as its next task is
+likely to take, and this long at most. Otherwise a report of an hour would keep its tenant's mails
+from any turn."""
+
+REVIEW_SECONDS = 0.25
+"""How often the tenants with claims are checked for having waited that long."""
 
 
 @define(eq=False)
@@ -36,8 +46,19 @@ class _Standing:
     """Whether the tenant has had no turn here since it last had nothing to run."""
     claims: int = 0
     """Its tasks that are running or claimed, and its batches that are being read."""
+    claimed_at: float = 0.0
+    """When it last got one of those, in monotonic seconds."""
     turn: int = 0
     """The number of its last turn."""
+    seconds_by_kind: dict[str, float] = field(factory=dict)
+    """How long its last task of each kind took; infinite until the first has ended. The mean of a
+    kind won't do, since one function may take far longer for one customer."""
+
+    def claims_against(self, kind: str, now: float) -> int:
+        """Return how many claims count against the tenant, if its next task is of this kind."""
+        max_wait = min(2 * self.seconds_by_kind.get(kind, 0.0), MAX_PASSED_OVER_SECONDS)
+        max_wait = max(max_wait, REVIEW_SECONDS)  # or its reads would never count
+        return 0 if now > self.claimed_at + max_wait else self.claims
 
 
 class _Place(NamedTuple):
@@ -66,6 +87,8 @@ class RoundRobin:
     """The current places, by lane and tenant. Any other place in a line is outdated."""
     _last_turn: int = 0
     _new_tenants_in_a_row: int = 0
+    _now: float = 0.0  # monotonic
+    _review_at: float = 0.0
 
     def __contains__(self, tenant: str) -> bool:
         return tenant in self._standings
@@ -98,18 +121,21 @@ class RoundRobin:
     def _place_of(self, item: HeapItem) -> _Place:
         standing = self._standings[item.candidate.tenant]
         order = self._order_among_new_tenants(item) if standing.is_new else (standing.turn, 0)
-        return _Place(item.negated_priority, standing.claims, standing.is_new, order, item)
+        claims = standing.claims_against(item.candidate.kind, self._now)
+        return _Place(item.negated_priority, claims, standing.is_new, order, item)
 
     def _order_among_new_tenants(self, item: HeapItem) -> tuple[float, float]:
         """Put the new tenants of this worker's share first, oldest first.
 
-        Their shares go by tenant, and not by batch. A tenant with a batch in each share would
-        otherwise take a first turn in each worker, while other tenants wait for their first.
+        Their shares go by the tenant's digest, as those of batches go by their ids. A tenant with a
+        batch in each share would otherwise take a first turn in each worker, while other tenants
+        wait for their first.
         """
         candidate = item.candidate
         if self._roster.fleet_position(candidate.entry.task_type).owns(candidate.tenant):
-            return 0, candidate.due
-        return 1 + item.rank, item.age
+            return -math.inf, candidate.due
+        # The others go as their batches would: by tier, and in an order that differs from peers'.
+        return item.rank, item.age
 
     # --- batches
 
@@ -163,22 +189,46 @@ class RoundRobin:
 
     # --- events
 
+    def set_time(self, monotonic: float, claims: Collection[Claim]) -> None:
+        """Set the time, and move up the tenants that have waited long because of their claims."""
+        self._now = monotonic
+        if monotonic < self._review_at:
+            return
+        self._review_at = monotonic + REVIEW_SECONDS
+        for tenant in {claim.tenant for claim in claims}:
+            for lane in self.heaps.get(tenant, ()):
+                self._line_up(tenant, lane)
+
     def count_claims(self, tenant: str, count: int) -> None:
         """Count a tenant's claims or reads. A negative count ends them."""
-        self._standings[tenant].claims += count
+        standing = self._standings[tenant]
+        standing.claims += count
+        if count > 0:
+            standing.claimed_at = self._now
         for lane in self.heaps.get(tenant, ()):
             self._line_up(tenant, lane)
 
-    def note_turn(self, tenant: str, claims: int) -> None:
+    def note_turn(self, tenant: str, kind: str, claims: int) -> None:
         """Record that a tenant's tasks are being claimed, which sends it to the back."""
         standing = self._standings[tenant]
         self._new_tenants_in_a_row = self._new_tenants_in_a_row + 1 if standing.is_new else 0
         self._last_turn += 1
         standing.is_new = False
         standing.turn = self._last_turn
+        standing.seconds_by_kind.setdefault(kind, math.inf)
         standing.claims += claims
+        standing.claimed_at = self._now
         for lane in self.heaps.get(tenant, ()):
             self._line_up(tenant, lane)
+
+    def end_attempt(self, claim: Claim, seconds: float) -> None:
+        """Record that a claim has had its thread for some seconds; 0 if it won't start."""
+        standing = self._standings[claim.tenant]
+        standing.claims -= 1
+        if seconds:
+            standing.seconds_by_kind[claim.kind] = seconds
+        for lane in self.heaps.get(claim.tenant, ()):
+            self._line_up(claim.tenant, lane)
 
     def keep_only(self, tenants: Collection[str]) -> None:
         """Forget all other tenants that have no claims. Call it only while no batch is queued."""

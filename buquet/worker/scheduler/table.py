@@ -296,7 +296,7 @@ class Table:
                 backlog += candidates
         self._queue.assess_deadline_risk(backlog, self._rules.occupied_seconds, now)
         self._queue.remove_reorderable(now)
-        batches = (row.candidate for row in self.rows.values())
+        batches = [row.candidate for row in self.rows.values()]
         self._round_robin.keep_only({each.tenant for each in batches if not each.is_fully_claimed})
         self._alarms = []
         for key, row in self.rows.items():
