@@ -159,6 +159,9 @@ class Grants:
         """Return whether a task may start under a limit key, and if not, why.
 
         It also may if the worker has no room yet, but can ask the store for some.
+
+        `ending_count` claims are about to free their slots. Other threads are reading `read_count`
+        batches of the key, and each will need room for a task before this one gets any.
         """
         closed_verdict = self._closed_keys.get(key)
         if closed_verdict and now < closed_verdict.until:
@@ -268,6 +271,8 @@ class Grants:
         """Decide which slots and starts of a stored limit to take or give back.
 
         Return the write that stores the change; None if nothing changes, or the worker must wait.
+        In that case, note when to ask again. `chance` is a random fraction that spreads these times
+        among the workers. A request without a limit gives back what is unused.
         """
         grant = self._grants[request.key]
         limit = request.limit

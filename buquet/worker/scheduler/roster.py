@@ -72,6 +72,7 @@ class FleetPosition:
         rounds = max(round(poll_max / (self.size * FLEET_POLL_INTERVAL_SECONDS)), 1)
         round_seconds = poll_max / rounds
         fraction = self.rank / self.size
+        # Later ranks take later rounds, or all idle workers would poll in the first.
         idle_round = round(fraction * (rounds - 1))
         idle_phase = (fraction + idle_round) * round_seconds
         idle_turn_at = _next_periodic_time(polled_at, poll_max, idle_phase)
