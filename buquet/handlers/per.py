@@ -30,7 +30,13 @@ def require_arguments(per: Per, function: Callable[..., Any], subject: str) -> N
     if isinstance(per, str):
         names = [per]
     else:
-        names = [name for name, each in signature_of(per).parameters.items() if is_required(each)]
+        try:
+            parameters = signature_of(per).parameters
+        except ValueError:
+            raise InvalidOptions(
+                f"{subject} {per!r}, whose parameters are unknown. Wrap it in a lambda."
+            ) from None
+        names = [name for name, parameter in parameters.items() if is_required(parameter)]
     for name in names:
         if name not in arguments:
             raise InvalidOptions(

@@ -30,6 +30,7 @@ def tenants(world):
     [
         ("custmer", "needs 'custmer', which is not an argument .* Its arguments: customer"),
         (lambda user: user, "needs 'user'"),
+        (dict, "whose parameters are unknown"),
         (1, "must be True, the name of an argument"),
         ("", "must be True, the name of an argument"),
         (["customer"], "must be True, the name of an argument"),

@@ -159,7 +159,7 @@ def test_a_signal_handler_does_not_wait_for_the_run_that_it_interrupts(
     worker, signal_to_stop, monkeypatch
 ):
     def wait(timer, *_, **__):
-        with timer._woken._cond:  # as `Event.wait` holds it for a moment
+        with timer._woken._changed:  # as `Event.wait` holds it for a moment
             signal_to_stop()
 
     monkeypatch.setattr(Timer, "wait", wait)

@@ -30,5 +30,5 @@ def parse_headers(pairs: Sequence[str]) -> dict[str, str] | None:
         if not (name and separator):
             raise InvalidOptions(f"{pair!r} is not a header. Write NAME=VALUE, as in user=7.")
         if headers.setdefault(name, value) != value:
-            raise InvalidOptions(f"No task has two values of the header {name!r}. Pass one.")
+            raise InvalidOptions(f"A task can't have two values of the header {name!r}. Pass one.")
     return headers or None
