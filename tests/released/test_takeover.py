@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from buquet import connect
+from buquet.core import keys
 from tests.integration.processes import await_true, worker_process
 from tests.released import RELEASES
 from tests.released.code import ROOT, released_package
@@ -20,7 +22,7 @@ import buquet
 from buquet import Limit, Worker, connect
 
 queue = connect()
-worker = Worker(queue, threads=6, lease=3, poll_max=1, sweep_interval=1)
+worker = Worker(queue, threads=8, lease=3, poll_max=1, sweep_interval=1)
 
 def work(input, context):
     if "HANGS" in os.environ:
@@ -30,11 +32,15 @@ def work(input, context):
 
 worker.task("plain")(work)
 worker.task("limited", limit=Limit("slots", concurrency=2))(work)
+fairness = {"fair": lambda input: input} if "KNOWS_FAIR" in os.environ else {}
+worker.task("row", **fairness)(work)
 
 def submit():
     tasks = [
         queue.submit("limited", "x", priority=3),
         queue.submit("plain", "x" * 70_000, priority=2, ttl=600),
+        queue.submit("row", "Ann", priority=2),
+        *queue.submit_many([("row", "Ann"), ("row", "Bob")]),
         queue.submit("plain", "x", priority=1, unique="of both producers"),
         *queue.submit_many([("plain", "x"), ("limited", "x")] * 5),
     ]
@@ -62,25 +68,31 @@ def test_a_killed_workers_tasks_end_once_on_the_other_version(tmp_path, request,
         return {path.stem for path in tmp_path.glob("*.begun")}
 
     (tmp_path / "app.py").write_text(APP)
-    place = {"BUQUET_URL": f"sqlite:///{tmp_path}/queue.db"}
+    place, options = {"BUQUET_URL": f"sqlite:///{tmp_path}/queue.db"}, {}
     if on == "seaweed":
         server = request.getfixturevalue(on)
         place = {"BUQUET_URL": server.url(), "BUQUET_ENDPOINT_URL": server.endpoint}
-    packages = [released_package(RELEASES[-1]), ROOT][::order]
-    killed, survivor = (os.environ | place | {"PYTHONPATH": str(path)} for path in packages)
+        options = {"endpoint_url": server.endpoint}
+    old = os.environ | place | {"PYTHONPATH": str(released_package(RELEASES[-1]))}
+    new = os.environ | place | {"PYTHONPATH": str(ROOT), "KNOWS_FAIR": "1"}
+    killed, survivor = [old, new][::order]
     ids = sorted({*call(killed, "submit"), *call(survivor, "submit")})
+    with connect(place["BUQUET_URL"], **options) as queue:
+        entries = [keys.parse_entry(each.key) for each in queue.store.list(keys.READY)]
+    tenants = {entry.tenant for entry in entries if entry and entry.tenant}
+    assert len(tenants) == 2, "The new producer must have labelled its rows."
 
     with worker_process(killed | {"HANGS": "1"}, "app:worker", folder=tmp_path) as process:
-        await_true(lambda: len(begun()) == 6, 60)
+        await_true(lambda: len(begun()) == 8, 60)
         with worker_process(survivor, "app:worker", folder=tmp_path):
             process.kill()
             tasks = call(killed, "wait", *ids)
 
     assert call(survivor, "wait", *ids) == tasks
-    assert Counter(status for _, status, *_ in tasks) == {"completed": 27, "expired": 2}
+    assert Counter(status for _, status, *_ in tasks) == {"completed": 33, "expired": 2}
     assert {id for id, *_, events in tasks if "recovered" in events} >= begun()
     for _, status, size, output, events in tasks:
         assert events.count(status) == 1
         if status == "completed":
             assert output["size"] == size
-            assert Path(output["by"]).is_relative_to(packages[1])
+            assert Path(output["by"]).is_relative_to(survivor["PYTHONPATH"])
