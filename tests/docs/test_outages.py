@@ -1,10 +1,7 @@
 """The site of "One machine" gets through outages of a real mail server, and the commands work."""
 
-import socket
-import threading
 from collections import Counter
-from contextlib import closing, suppress
-from socketserver import StreamRequestHandler, ThreadingTCPServer
+from contextlib import closing
 
 import pytest
 import yaml
@@ -15,56 +12,10 @@ from tests.docs.test_one_machine import PAGE as ONE_MACHINE
 from tests.docs.test_one_machine import Machine, add_the_code_of_the_page
 from tests.docs.test_shell_examples import run_block
 from tests.integration.processes import await_true
+from tests.support.mail_server import MailServer
 
 PAGE = ROOT / "docs/outages.md"
 PATIENCE = 90
-
-
-class Session(StreamRequestHandler):
-    """Speaks as much SMTP as one mail needs, or says nothing if the server hangs."""
-
-    def handle(self):
-        if self.server.hangs:
-            with suppress(OSError):
-                self.rfile.read()
-            return
-        self.reply("220 ready")
-        for line in self.rfile:
-            command = line[:4].upper()
-            if command == b"RCPT" and b"gone@" in line:
-                self.reply("550 no such mailbox")
-            elif command == b"DATA":
-                self.reply("354 go on")
-                self.server.mails.append(b"".join(iter(self.rfile.readline, b".\r\n")).decode())
-                self.reply("250 accepted")
-            else:
-                self.reply("221 bye" if command == b"QUIT" else "250 ok")
-
-    def reply(self, text):
-        self.wfile.write(f"{text}\r\n".encode())
-
-
-class MailServer(ThreadingTCPServer):
-    """Refuses connections until `listen` is called."""
-
-    daemon_threads = True
-    request_queue_size = socket.SOMAXCONN
-
-    def __init__(self):
-        super().__init__(("127.0.0.1", 0), Session, bind_and_activate=False)
-        self.server_bind()
-        self.hangs = False
-        self.mails = []
-        self._thread = threading.Thread(target=self.serve_forever)
-
-    def listen(self):
-        self.server_activate()
-        self._thread.start()
-
-    def close(self):
-        if self._thread.is_alive():
-            self.shutdown()
-        self.server_close()
 
 
 def site_files(port):
