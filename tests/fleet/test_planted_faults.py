@@ -245,10 +245,10 @@ FAULTS = [
         test_tenants.test_short_tasks_keep_three_of_eight_threads_beside_long_ones,
     ),
     noticed(
-        "claims count against a tenant however long it waits",
-        f"{ROUND_ROBIN}.RoundRobin.set_time",
-        skip,
-        test_tenants.test_a_long_task_does_not_starve_its_tenant,
+        "claims count against a tenant whatever their kind",
+        f"{ROUND_ROBIN}._Standing.claims_against",
+        lambda _, standing, _kind: sum(standing.claims_by_kind.values()),
+        test_tenants.test_a_long_task_does_not_starve_the_other_types_of_its_tenant,
     ),
     noticed(
         "new tenants always go first",

@@ -130,20 +130,53 @@ def test_short_tasks_keep_three_of_eight_threads_beside_long_ones(fleet, small_t
     assert fleet.waits.keys() >= set(thumbnails)
 
 
-@pytest.mark.parametrize("fair", [None, "tenant"])
-@pytest.mark.parametrize(("task_type", "bound"), [("mail", 4), ("report", 65)])
-def test_a_long_task_does_not_starve_its_tenant(fleet, fair, task_type, bound):
+def site_with_reports(fleet, fair):
+    """Return a site with ten busy customers, and with mails and reports that have this `fair`."""
     site = Site(fleet, fair="tenant")
-    for name in ("mail", "report"):
-        Worker(fleet.queue, check=False).task(name, fair=fair)(site.handle)
-    site.start(threads=2)
-    for name in ("mail", "report"):
-        fleet.workers[0].task(name, fair=fair, timeout_seconds=7200)(site.handle)
-    site.submit("shop", [3600], "report")
-    site.submit("import", durations(fleet, 100))
-    fleet.run(2)
+    site.start()
+    for worker in (Worker(fleet.queue, check=False), fleet.workers[0]):
+        for task_type in ("mail", "report"):
+            worker.task(task_type, fair=fair, timeout_seconds=7200)(site.handle)
+    for customer in range(10):
+        site.submit(customer, durations(fleet, 2))
+    return site
 
-    assert longest_wait(fleet, site.submit("shop", [0.1], task_type), bound) < bound
+
+def keep_customers_busy(site):
+    for customer in range(10):
+        site.submit(customer, durations(site.fleet, 20))
+
+
+@pytest.mark.parametrize("fair", [None, "tenant"])
+def test_a_long_task_does_not_starve_the_other_types_of_its_tenant(fleet, fair):
+    site = site_with_reports(fleet, fair)
+    site.submit("shop", [3600], "report")
+    keep_customers_busy(site)
+    fleet.run(3)
+
+    assert longest_wait(fleet, site.submit("shop", [0.1], "mail")) < 3
+
+
+def test_long_tasks_without_fair_put_no_other_behind_newer_ones(fleet):
+    site = site_with_reports(fleet, None)
+    site.submit("shop", [3600] * 3, "report")
+    mails = site.submit("shop", [0.1], "mail")
+    keep_customers_busy(site)
+
+    assert longest_wait(fleet, mails, 20) < 15  # four rounds
+
+
+def test_a_tenant_whose_tasks_vary_widely_leaves_threads_to_others(fleet):
+    site = Site(fleet, fair="tenant")
+    site.submit("rows", durations(fleet, 500))
+    site.submit("videos", [0.5, 600] * 20)
+    site.start()
+    fleet.run(120)
+    starts = len(fleet.waits)
+
+    fleet.run(10)
+
+    assert len(fleet.waits) - starts >= 20
 
 
 @pytest.mark.parametrize("workers", [1, pytest.param(4, marks=LONG)])

@@ -19,7 +19,6 @@ from typing import NamedTuple
 
 from attrs import define, field
 
-from buquet.worker.jobs import Claim
 from buquet.worker.messages import Candidate
 from buquet.worker.scheduler.lanes import LaneKey
 from buquet.worker.scheduler.roster import Roster
@@ -29,14 +28,6 @@ MAX_NEW_TENANTS_IN_A_ROW = 7
 """After this many turns of new tenants, another tenant goes first. Otherwise an endless stream of
 new tenants would starve all backlogs."""
 
-MAX_PASSED_OVER_SECONDS = 60.0
-"""A tenant's claims count against it only until it has waited twice as long as its next task is
-likely to take, and this long at most. Otherwise a report of an hour would keep its tenant's mails
-from any turn."""
-
-REVIEW_SECONDS = 0.25
-"""How often the tenants with claims are checked for having waited that long."""
-
 
 @define(eq=False)
 class _Standing:
@@ -44,21 +35,18 @@ class _Standing:
 
     is_new: bool = True
     """Whether the tenant has had no turn here since it last had nothing to run."""
-    claims: int = 0
+    claims_by_kind: defaultdict[str, int] = field(factory=lambda: defaultdict(int))
     """Its tasks that are running or claimed, and its batches that are being read."""
-    claimed_at: float = 0.0
-    """When it last got one of those, in monotonic seconds."""
     turn: int = 0
     """The number of its last turn."""
-    seconds_by_kind: dict[str, float] = field(factory=dict)
-    """How long its last task of each kind took; infinite until the first has ended. The mean of a
-    kind won't do, since one function may take far longer for one customer."""
 
-    def claims_against(self, kind: str, now: float) -> int:
-        """Return how many claims count against the tenant, if its next task is of this kind."""
-        max_wait = min(2 * self.seconds_by_kind.get(kind, 0.0), MAX_PASSED_OVER_SECONDS)
-        max_wait = max(max_wait, REVIEW_SECONDS)  # or its reads would never count
-        return 0 if now > self.claimed_at + max_wait else self.claims
+    def claims_against(self, kind: str) -> int:
+        """Return how many claims count against the tenant, if its next task is of this kind.
+
+        None do until one is of that kind, or a report of an hour would keep its tenant's mails from
+        any turn.
+        """
+        return sum(self.claims_by_kind.values()) if self.claims_by_kind.get(kind) else 0
 
 
 class _Place(NamedTuple):
@@ -87,8 +75,6 @@ class RoundRobin:
     """The current places, by lane and tenant. Any other place in a line is outdated."""
     _last_turn: int = 0
     _new_tenants_in_a_row: int = 0
-    _now: float = 0.0  # monotonic
-    _review_at: float = 0.0
 
     def __contains__(self, tenant: str) -> bool:
         return tenant in self._standings
@@ -97,18 +83,21 @@ class RoundRobin:
         self, may_start: Callable[[Candidate], bool], plain_item: HeapItem | None
     ) -> HeapItem | None:
         """Return the next batch that may start, given the first such batch without `fair`."""
-        places = [line[0] for line in self._lines.values()]
-        if plain_item:
-            places.append(self._place_of(plain_item))
+        places = sorted((line[0] for line in self._lines.values()), key=self._sort_key)
+        rival = next((place for place in places if may_start(place.item.candidate)), None)
+        if rival is None or plain_item is None:
+            return rival.item if rival else plain_item
+        plain_place = self._place_of(plain_item)
+        if plain_item.candidate.due < rival.item.candidate.due:
+            # Tasks without `fair` would otherwise wait behind newer ones for as long as some long
+            # task of theirs runs, only because another function is fair.
+            plain_place = plain_place._replace(claims=min(plain_place.claims, rival.claims))
+        return min(plain_place, rival, key=self._sort_key).item
+
+    def _sort_key(self, place: _Place) -> tuple[int, int, bool, _Place]:
         new_tenants_go_first = self._new_tenants_in_a_row < MAX_NEW_TENANTS_IN_A_ROW
-
-        def sort_key(place: _Place) -> tuple[int, int, bool, _Place]:
-            goes_second = place.is_new != new_tenants_go_first
-            return place.negated_priority, place.claims, goes_second, place
-
-        places.sort(key=sort_key)
-        items = (place.item for place in places)
-        return next((item for item in items if may_start(item.candidate)), None)
+        goes_second = place.is_new != new_tenants_go_first
+        return place.negated_priority, place.claims, goes_second, place
 
     def count_with(self, tenant: str) -> int:
         """Return how many tenants divide the free threads: this one, and those with batches."""
@@ -121,7 +110,7 @@ class RoundRobin:
     def _place_of(self, item: HeapItem) -> _Place:
         standing = self._standings[item.candidate.tenant]
         order = self._order_among_new_tenants(item) if standing.is_new else (standing.turn, 0)
-        claims = standing.claims_against(item.candidate.kind, self._now)
+        claims = standing.claims_against(item.candidate.kind)
         return _Place(item.negated_priority, claims, standing.is_new, order, item)
 
     def _order_among_new_tenants(self, item: HeapItem) -> tuple[float, float]:
@@ -189,22 +178,9 @@ class RoundRobin:
 
     # --- events
 
-    def set_time(self, monotonic: float, claims: Collection[Claim]) -> None:
-        """Set the time, and move up the tenants that have waited long because of their claims."""
-        self._now = monotonic
-        if monotonic < self._review_at:
-            return
-        self._review_at = monotonic + REVIEW_SECONDS
-        for tenant in {claim.tenant for claim in claims}:
-            for lane in self.heaps.get(tenant, ()):
-                self._line_up(tenant, lane)
-
-    def count_claims(self, tenant: str, count: int) -> None:
+    def count_claims(self, tenant: str, kind: str, count: int) -> None:
         """Count a tenant's claims or reads. A negative count ends them."""
-        standing = self._standings[tenant]
-        standing.claims += count
-        if count > 0:
-            standing.claimed_at = self._now
+        self._standings[tenant].claims_by_kind[kind] += count
         for lane in self.heaps.get(tenant, ()):
             self._line_up(tenant, lane)
 
@@ -215,23 +191,12 @@ class RoundRobin:
         self._last_turn += 1
         standing.is_new = False
         standing.turn = self._last_turn
-        standing.seconds_by_kind.setdefault(kind, math.inf)
-        standing.claims += claims
-        standing.claimed_at = self._now
+        standing.claims_by_kind[kind] += claims
         for lane in self.heaps.get(tenant, ()):
             self._line_up(tenant, lane)
-
-    def end_attempt(self, claim: Claim, seconds: float) -> None:
-        """Record that a claim has had its thread for some seconds; 0 if it won't start."""
-        standing = self._standings[claim.tenant]
-        standing.claims -= 1
-        if seconds:
-            standing.seconds_by_kind[claim.kind] = seconds
-        for lane in self.heaps.get(claim.tenant, ()):
-            self._line_up(claim.tenant, lane)
 
     def keep_only(self, tenants: Collection[str]) -> None:
         """Forget all other tenants that have no claims. Call it only while no batch is queued."""
         for tenant, standing in tuple(self._standings.items()):
-            if tenant and tenant not in tenants and not standing.claims:
+            if tenant and tenant not in tenants and not sum(standing.claims_by_kind.values()):
                 del self._standings[tenant]
