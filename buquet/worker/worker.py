@@ -325,7 +325,7 @@ class Worker(HookDecorators):
                 no effect in a handler, a hook, or a signal handler that interrupts `run`, `start`
                 or a write to the queue, since the worker may be waiting for those. In any other
                 signal handler it waits, so the interrupted code must hold no lock that the worker
-                needs, such as that of a log handler.
+                needs, such as that of a log handler. It does not wait for a `drain`.
         """
         self._stop.set()
         if isinstance(self._run, Run):

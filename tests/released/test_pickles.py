@@ -10,6 +10,7 @@ from typing import get_type_hints
 import attrs
 import pytest
 
+from buquet import Task, connect
 from tests.released import RELEASES
 from tests.released.code import released_package
 from tests.released.record_pickles import classes, values
@@ -58,6 +59,22 @@ def test_the_last_release_loads_our_pickles_of_tasks():
     )
 
     assert pickle.loads(returned) == tasks
+
+
+@attrs.frozen(kw_only=True, slots=False)
+class OwnedTask(Task):
+    owner: str
+
+    def __attrs_post_init__(self):
+        assert self.owner
+
+
+def test_a_subclass_of_task_survives_a_pickle():
+    task = connect("memory:").submit("job")
+    given = {each.name: getattr(task, each.name) for each in attrs.fields(type(task)) if each.init}
+    owned_task = OwnedTask(owner="billing", **given)
+
+    assert pickle.loads(pickle.dumps(owned_task)) == owned_task
 
 
 def test_a_value_of_each_public_class_survives_a_pickle():
