@@ -1,18 +1,22 @@
 """One busy day of a site, after which every view must agree with the handlers' own log.
 
 A newsletter's backlog, login codes, a long import and a schedule go through two deploys, a kill
-and a backup. Each step waits for a state, so a slow machine only makes the day longer.
+and a backup. Meanwhile two customers import, and the mail server refuses and then hangs. Each step
+waits for a state, so a slow machine only makes the day longer.
 """
 
 import json
 import os
+import runpy
 import shutil
 import subprocess
 import sys
 import threading
+import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
+from email import message_from_string
 from itertools import pairwise
 from pathlib import Path
 from uuid import uuid4
@@ -20,15 +24,49 @@ from uuid import uuid4
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from buquet import connect
+from buquet import Worker, connect
+from tests.docs.reading import ROOT, python_under
 from tests.integration.processes import await_true
+from tests.support.mail_server import MailServer
 
 READERS = 1000
 ROWS = 3000
+LARGE_CUSTOMERS = ("Acme", "Bolt")
+CUSTOMER_ROWS = 400
+IMPORT_ROW = "recipes.import_row"
+DEFAULT_ATTEMPTS = 4
+THREADS = 8
 SECRET = "secret-code-"
 BACKUP = "sqlite:///backup.db"
 PATIENCE = 90
 BUQUET = (sys.executable, "-m", "buquet")
+
+# At its own two requests a second, `tail` would need minutes to catch up with this day on S3.
+FAST_BUQUET = """
+import runpy
+from buquet.cli.commands import live
+live.REQUESTS_PER_MINUTE *= 50
+runpy.run_module("buquet", run_name="__main__")
+"""
+
+
+def recipes_of_the_manual(mail_port):
+    """Return them as one module. Only the server's address and two times differ."""
+    blocks = [
+        "from buquet import Registry\ntasks = Registry()",
+        *python_under(ROOT / "docs/outages.md", "A service that refuses or hangs"),
+        *python_under(ROOT / "docs/recipes.md", "Fairness between tenants"),
+    ]
+    code = "\n".join(blocks)
+    changes = {
+        '"mail.example.org"': f'"127.0.0.1", {mail_port}',
+        "timeout=10": "timeout=2",
+        "duration=60": "duration=1",
+    }
+    for written, scaled in changes.items():
+        assert code.count(written) == 1
+        code = code.replace(written, scaled)
+    return code
 
 
 def command(*arguments):
@@ -38,10 +76,14 @@ def command(*arguments):
     return json.loads(done.stdout)
 
 
+def json_lines(path):
+    *whole_lines, _ = Path(path).read_text().split("\n")
+    return json.loads(f"[{','.join(whole_lines)}]")
+
+
 def logged(*events, **fields):
     """Return the log's lines that have one of these events, and these values."""
-    *whole_lines, _ = Path("log").read_text().split("\n")
-    lines = json.loads(f"[{','.join(whole_lines)}]")
+    lines = json_lines("log")
     return [line for line in lines if line["event"] in events and fields.items() <= line.items()]
 
 
@@ -53,6 +95,40 @@ def count_by(field, lines):
     return Counter(line[field] for line in lines)
 
 
+def mail_failures(error):
+    return [line for line in logged("retried", name="send_mail") if error in line["error"]]
+
+
+def note_cancel(task):
+    """A pending task's hook is called by whoever cancels it, so the site needs one too."""
+    line = {"worker": "site", "event": "hook cancelled", "id": task.id, "name": task.name}
+    with Path("log").open("a") as log:
+        log.write(json.dumps(line) + "\n")
+
+
+@contextmanager
+def meanwhile(action):
+    with ThreadPoolExecutor(1) as pool:
+        outcome = pool.submit(action)
+        yield
+        outcome.result()
+
+
+@contextmanager
+def repeating(action, seconds):
+    is_over = threading.Event()
+
+    def repeat():
+        while not is_over.wait(seconds):
+            action()
+
+    with meanwhile(repeat):
+        try:
+            yield
+        finally:
+            is_over.set()
+
+
 class Day:
     """Plays the site and its operator, and remembers what they did."""
 
@@ -61,21 +137,30 @@ class Day:
         self.stack = stack
         self.workers = {}
         self.codes = {}
+        self.mails = {}
+        self.small_rows = {}
+        """When each row of the small customer was submitted."""
+        self.mail_server = stack.enter_context(closing(MailServer()))
+        Path("recipes.py").write_text(recipes_of_the_manual(self.mail_server.server_address[1]))
+        # Only a producer that has the functions knows their tenants and retries.
+        Worker(queue, runpy.run_path("recipes.py", run_name="recipes")["tasks"])
+        queue.on_cancelled(note_cancel)
 
     def play(self):
         self.start_worker("first")
+        self.start_tail()
         self.submit_the_work()
-        with self.logins():
+        with repeating(self.log_in, 0.5), repeating(self.submit_small_row, 2):
             self.await_all_kinds_of_work("first")
             await_logged("hook expired", id=self.offer.id)
-            self.deploy("first", "killed")
-            with ThreadPoolExecutor(1) as pool:
-                backup = pool.submit(self.back_up)
-                self.kill("killed", "third")
-                backup.result()
-            self.deploy("third", "last")
+            with meanwhile(self.have_a_mail_outage):
+                self.deploy("first", "killed")
+                with meanwhile(self.back_up):
+                    self.kill("killed", "third")
+                self.deploy("third", "last")
         self.queue.wait(self.codes, timeout=PATIENCE)
         assert len(logged("began", name="letter")) < READERS - 100, "The backlog did not last."
+        self.rows_by_day = logged("began", name=IMPORT_ROW)
 
         self.queue.cancel_many(with_headers={"issue": "draft"})
         self.evening_at = self.queue.now()
@@ -93,6 +178,37 @@ class Day:
         self.letters = queue.submit_many(calls, headers={"issue": "may"})
         self.drafts = queue.submit_many(calls[:20], headers={"issue": "draft"}, delay=3600)
         self.offer = queue.submit("offer", {}, depends_on=self.rows, ttl=2)
+        self.large_rows = queue.submit_many(
+            (IMPORT_ROW, {"customer_id": customer, "row": row})
+            for customer in LARGE_CUSTOMERS
+            for row in range(CUSTOMER_ROWS)
+        )
+
+    def submit_small_row(self):
+        submitted_at = time.monotonic()
+        task = self.queue.submit(IMPORT_ROW, {"customer_id": "Ann", "row": len(self.small_rows)})
+        self.small_rows[task.id] = submitted_at
+
+    def submit_mails(self, count):
+        for _ in range(count):
+            mail = {"to": "ann@example.org", "subject": f"Order {len(self.mails)}", "text": "Hi"}
+            # Without a priority, it would wait behind the whole newsletter.
+            task = self.queue.submit("send_mail", mail, priority=1)
+            self.mails[task.id] = mail["subject"]
+
+    def have_a_mail_outage(self):
+        """The server refuses until default retries would be spent, and then hangs."""
+
+        def most_refusals():
+            return max(count_by("id", mail_failures("refused")).values(), default=0)
+
+        self.submit_mails(3)
+        await_true(lambda: most_refusals() >= DEFAULT_ATTEMPTS, PATIENCE)
+        self.mail_server.hangs = True
+        self.mail_server.listen()
+        self.submit_mails(2 * THREADS)  # enough to take every thread, also during a deploy
+        await_true(lambda: len(mail_failures("timed out")) >= THREADS, PATIENCE)
+        self.mail_server.hangs = False
 
     def log_in(self, **arguments):
         arguments["code"] = f"{SECRET}{uuid4()}"
@@ -100,21 +216,11 @@ class Day:
         self.codes[task.id] = arguments
         return task
 
-    @contextmanager
-    def logins(self):
-        is_over = threading.Event()
-
-        def keep_logging_in():
-            while not is_over.wait(0.5):
-                self.log_in()
-
-        with ThreadPoolExecutor(1) as pool:
-            traffic = pool.submit(keep_logging_in)
-            try:
-                yield
-            finally:
-                is_over.set()
-            traffic.result()
+    def start_tail(self):
+        arguments = [sys.executable, "-c", FAST_BUQUET, "tail", "--since=1h", "--json"]
+        with Path("tail").open("w") as output:
+            self.tail = self.stack.enter_context(subprocess.Popen(arguments, stdout=output))
+        self.stack.callback(self.tail.kill)
 
     def start_worker(self, name):
         arguments = [*BUQUET, "worker", "busy_day:worker", "--quiet"]
@@ -131,12 +237,15 @@ class Day:
         await_logged("row", worker=worker)
         await_logged("hook completed", worker=worker, name="letter")
         await_logged("hook completed", worker=worker, name="code")
-        self.see_no_outage()
+        self.see_no_false_outage()
 
-    def see_no_outage(self):
+    def see_no_false_outage(self):
         """A backlog in which some tasks fail is an ordinary day, and `doctor` must say so."""
-        levels = {finding["check"]: finding["level"] for finding in command("doctor")}
-        assert (levels["threads"], levels["outcomes"]) == ("ok", "ok")
+        findings = [each for each in command("doctor") if each["check"] in ("threads", "outcomes")]
+        assert {finding["check"] for finding in findings} == {"threads", "outcomes"}
+        for finding in findings:
+            is_true_outage = self.mails and "attempts of send_mail have" in finding["text"]
+            assert finding["level"] == "ok" or is_true_outage, finding
 
     def deploy(self, old, new):
         self.start_worker(new)
@@ -164,8 +273,8 @@ class Day:
         assert all(copies[line["id"]].is_input_forgotten for line in sent_codes)
 
     def submitted(self):
-        others = [self.rows, self.offer, *self.letters, *self.drafts]
-        return {task.id for task in others} | set(self.codes)
+        others = [self.rows, self.offer, *self.letters, *self.drafts, *self.large_rows]
+        return {task.id for task in others}.union(self.codes, self.mails, self.small_rows)
 
 
 def expected_statuses(day, tasks):
@@ -205,6 +314,34 @@ def check_that_only_the_kill_repeats_work(day, tasks):
     assert day.queue.get(day.rows.id).attempt == 2
 
 
+def check_that_all_mail_arrives(day, tasks):
+    statuses = {task.id: task.status for task in tasks if task.name == "send_mail"}
+    assert statuses == dict.fromkeys(day.mails, "completed")
+    subjects = {message_from_string(mail)["Subject"] for mail in day.mail_server.mails}
+    assert subjects == set(day.mails.values())
+
+
+def check_that_mail_leaves_threads_free():
+    """The codes alone would not show this, since a scaled hang is shorter than their deadline."""
+    running = Counter()
+    for line in logged("began", "completed", "retried", name="send_mail"):
+        running[line["worker"]] += 1 if line["event"] == "began" else -1
+        assert running[line["worker"]] <= THREADS // 2
+
+
+def check_that_customers_take_turns(day, tasks):
+    lost = {task.id for task in tasks if was_lost(day, task)}
+    waits = [
+        line["at"] - day.small_rows[line["id"]]
+        for line in logged("began", name=IMPORT_ROW)
+        if line["id"] in day.small_rows.keys() - lost
+    ]
+    assert max(waits) < 5, waits
+    rows = count_by("customer_id", (line["input"] for line in day.rows_by_day))
+    for customer in LARGE_CUSTOMERS:
+        assert 0 < rows[customer] < CUSTOMER_ROWS, "Both imports must run all day."
+
+
 def check_the_schedule(day, tasks):
     """It ran after each interval, up to the first run that was cancelled."""
     cancelled = [task for task in tasks if (task.name, task.status) == ("tick", "cancelled")]
@@ -236,13 +373,33 @@ def check_the_commands(tasks, statuses):
     assert failures == [("PermanentError", len(count_by("id", logged("failed"))))]
 
 
+def check_the_tail(day, statuses):
+    """It has followed the whole day, and shows each end and each retry once."""
+
+    def shown_ends():
+        ends = set(statuses.values())
+        return [(line["id"], line["event"]) for line in json_lines("tail") if line["event"] in ends]
+
+    await_true(lambda: len(shown_ends()) >= len(statuses), PATIENCE)
+    day.tail.terminate()
+    assert day.tail.wait(PATIENCE) == 0
+    assert sorted(shown_ends()) == sorted(statuses.items())
+
+    # The killed worker may have logged an attempt that it never stored.
+    retries = [line for line in json_lines("tail") if line["event"] == "retried"]
+    shown = [line for line in retries if line["by"] != day.killed_id]
+    attempts = [line for line in logged("retried") if line["worker"] != "killed"]
+    assert count_by("id", shown) == count_by("id", attempts)
+
+
 def check_hooks_and_metrics(statuses):
     """A kill may skip hooks, and takes its worker's counters along. The others are exact."""
-    hooks = logged("hook completed", "hook failed", "hook expired")
+    hooks = logged("hook completed", "hook failed", "hook expired", "hook cancelled")
     assert set(count_by("id", hooks).values()) == {1}
     assert all(line["event"] == f"hook {statuses[line['id']]}" for line in hooks)
-    expired = {task_id for task_id, status in statuses.items() if status == "expired"}
-    assert count_by("id", logged("hook expired")).keys() == expired
+    for end in ("expired", "cancelled"):
+        ended = {task_id for task_id, status in statuses.items() if status == end}
+        assert count_by("id", logged(f"hook {end}")).keys() == ended
 
     for worker in ("first", "third", "last"):
         for event in ("completed", "failed", "retried"):
@@ -294,11 +451,15 @@ def test_all_views_agree_with_the_handlers_after_a_busy_day(tmp_path, request, m
         day.play()
 
         tasks = list(queue.list())
+        check_that_all_mail_arrives(day, tasks)
+        check_that_mail_leaves_threads_free()
+        check_that_customers_take_turns(day, tasks)
         statuses = expected_statuses(day, tasks)
         check_that_only_the_kill_repeats_work(day, tasks)
         check_that_codes_arrive_and_are_forgotten(day, tasks)
         check_the_commands(tasks, statuses)
         check_the_next_backup(statuses)
+        check_the_tail(day, statuses)
         check_hooks_and_metrics(statuses)
         check_the_schedule(day, tasks)
 

@@ -1,20 +1,22 @@
 """The tasks of one busy day. Handlers and hooks keep a log, which owes nothing to the store.
 
 Work is slow until the file `evening` exists, so that the backlog lasts however long the day takes.
+The test writes the module `recipes`, from the manual.
 """
 
 import json
 import os
 import threading
+import time
 from pathlib import Path
 
 from prometheus_client import REGISTRY, write_to_textfile
+from recipes import tasks
 
-from buquet import PermanentError, Registry, Worker, connect
+from buquet import PermanentError, Worker, connect
 
 WORKER = os.environ["WORKER"]
 
-tasks = Registry()
 worker = Worker(connect(), tasks, lease=10, poll_max=2, sweep_interval=2)
 
 
@@ -32,16 +34,24 @@ def work_for(seconds):
 @tasks.middleware
 def note_attempt(context):
     task = context.task
-    note("began", task, input=task.input)
+    note("began", task, input=task.input, at=time.monotonic())
     try:
         yield
     except PermanentError:
         note("failed", task)
         raise
-    except ConnectionError:
-        note("retried", task)
+    except OSError as error:
+        note("retried", task, error=str(error))
         raise
     note("completed", task)
+
+
+@tasks.middleware
+def give_rows_their_work(context):
+    """The manual's function is empty."""
+    if context.task.name == "recipes.import_row":
+        work_for(1)
+    yield
 
 
 @tasks.task("letter")
@@ -83,6 +93,7 @@ tasks.on_success(lambda task: note("hook completed", task, input=task.input))
 tasks.on_failed(lambda task: note("hook failed", task))
 tasks.on_retry(lambda task: note("hook retried", task))
 tasks.on_expired(lambda task: note("hook expired", task))
+tasks.on_cancelled(lambda task: note("hook cancelled", task))
 
 
 @tasks.on_shutdown
