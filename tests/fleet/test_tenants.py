@@ -210,6 +210,19 @@ def test_a_batch_leaves_free_threads_to_other_tenants(fleet):
     assert [len(fleet.waits.keys() & task_ids) for task_ids in batches] == [2] * 4
 
 
+@pytest.mark.parametrize("batched_fair", ["tenant", None])
+def test_single_tasks_keep_their_threads_beside_large_batches(fleet, batched_fair):
+    site = Site(fleet, fair="tenant")
+    site.start()
+    for worker in (Worker(fleet.queue, check=False), fleet.workers[0]):
+        worker.task("rows", fair=batched_fair)(site.handle)
+    site.submit("import", durations(fleet, 500), "rows", batch_size=100)
+    fleet.run(5)
+    task_ids = site.submit("small", durations(fleet, 40))
+
+    assert longest_wait(fleet, task_ids, 30) < 40 / 3 + 3  # on three of eight threads at least
+
+
 def test_tenants_take_turns_in_another_queue(fleet):
     site = Site(fleet, fair="tenant", other_queues=["bulk"])
     site.submit("import", durations(fleet, 200), queue_name="bulk")

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
 from heapq import heappop, heappush
 from typing import NamedTuple
 
@@ -102,6 +102,10 @@ class RoundRobin:
     def count_with(self, tenant: str) -> int:
         """Return how many tenants divide the free threads: this one, and those with batches."""
         return len(self.heaps) + (tenant not in self.heaps)
+
+    def next_batches(self) -> Iterator[Candidate]:
+        """Yield each tenant's first candidate in each of its lanes."""
+        return (place.item.candidate for place in self._places.values())
 
     def heads(self) -> list[Candidate]:
         """Return the first candidate of each line."""

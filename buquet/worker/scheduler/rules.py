@@ -142,10 +142,14 @@ class Rules:
         mean = self._usage.durations.get(kind, 1.0)  # a second for a kind that has not run yet
         return max(mean, self._running_seconds.get(kind, 0) / self._threads)
 
+    def is_large(self, due_tasks: int) -> bool:
+        """Return whether a batch has enough due tasks to keep one in reserve for each thread."""
+        return due_tasks > 2 * self._threads
+
     def prefetch_count(self, kind: str, due_tasks: int = 1) -> int:
         """Return how many of a batch's due tasks may be claimed before a thread is free."""
         seconds = max(self._usage.durations.get(kind, math.inf), 1e-6)
-        is_large_remote_batch = self._is_remote and due_tasks > 2 * self._threads
+        is_large_remote_batch = self._is_remote and self.is_large(due_tasks)
         # With a task in reserve for each thread, one write carries the results of all threads.
         min_per_thread = 1 if is_large_remote_batch and self.is_brief(kind) else 0
         per_thread = int(min(PREFETCHED_WORK_SECONDS / seconds, MAX_PREFETCH_PER_THREAD))
