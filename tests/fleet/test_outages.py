@@ -6,7 +6,13 @@ from contextlib import contextmanager
 from email.message import Message
 from functools import partial
 from io import BytesIO
-from smtplib import SMTPDataError, SMTPRecipientsRefused, SMTPSenderRefused, SMTPServerDisconnected
+from smtplib import (
+    SMTP,
+    SMTPDataError,
+    SMTPRecipientsRefused,
+    SMTPSenderRefused,
+    SMTPServerDisconnected,
+)
 from types import SimpleNamespace
 from urllib.error import HTTPError, URLError
 
@@ -69,6 +75,10 @@ class Provider:
         to, text = message["To"], message.get_content().strip()
         if to.isdecimal():
             raise SMTPRecipientsRefused({to: (int(to), b"No such mailbox")})
+        if not to.isascii():  # smtplib itself refuses that, since this server has not offered it
+            client = SMTP(local_hostname="shop")
+            client.ehlo_resp = b"ready"
+            client.send_message(message)
         if text == "spam":
             raise SMTPDataError(554, b"Rejected")
         if text == "huge":
@@ -229,7 +239,7 @@ def test_a_provider_that_answers_429_is_left_alone(fleet, workers):
 def test_a_message_that_the_provider_refuses_pauses_nothing(fleet, workers):
     site = Site(fleet, workers, recipe(MAIL, SMS, SHARED))
     for_good = [site.mail("550"), site.mail(text="spam"), site.mail(text="huge"), site.sms("400")]
-    for_good.append(site.module.receipt.submit("550"))
+    for_good += [site.module.receipt.submit("550"), site.mail("jürgen@example.org")]
     retried = [site.mail("450"), site.sms("500"), site.module.receipt.submit("450")]
 
     mails = site.traffic(MINUTE, 1, site.mail)
@@ -281,6 +291,18 @@ def test_many_failures_make_one_mail_which_outlasts_an_outage(fleet, workers):
     assert site.statuses(site.codes).keys() == {"completed"}
     assert to == "admin@example.org"
     assert text.startswith("broken has failed: ValueError: größe")
+
+
+def test_the_failure_of_a_type_that_shares_a_service_makes_a_mail(fleet):
+    hook = "mail.on_failed(submit_alert)"
+    assert f"`{hook}`" in PAGE.read_text("utf-8")
+    site = Site(fleet, 1, f"{recipe(MAIL, SHARED, ALERT)}\n{hook}")
+
+    site.module.receipt.submit("550")
+    fleet.run(10)
+
+    [(_, _, text)] = site.provider.delivered
+    assert text.startswith("receipt has failed")
 
 
 @on_fleets
