@@ -247,8 +247,8 @@ FAULTS = [
     noticed(
         "claims count against a tenant whatever their kind",
         f"{ROUND_ROBIN}._Standing.claims_against",
-        lambda _, standing, _kind: sum(standing.claims_by_kind.values()),
-        test_tenants.test_a_long_task_does_not_starve_the_other_types_of_its_tenant,
+        lambda _, standing, *_rest: sum(standing.claims_by_kind.values()),
+        test_tenants.test_long_tasks_do_not_starve_the_mails_of_their_tenant,
     ),
     noticed(
         "new tenants always go first",

@@ -148,13 +148,38 @@ def keep_customers_busy(site):
 
 
 @pytest.mark.parametrize("fair", [None, "tenant"])
-def test_a_long_task_does_not_starve_the_other_types_of_its_tenant(fleet, fair):
+@pytest.mark.parametrize(("long_type", "count"), [("report", 2), ("mail", 1)])
+def test_long_tasks_do_not_starve_the_mails_of_their_tenant(fleet, fair, long_type, count):
     site = site_with_reports(fleet, fair)
-    site.submit("shop", [3600], "report")
+    site.submit("shop", [3600] * count, long_type)
     keep_customers_busy(site)
-    fleet.run(3)
+    fleet.run(6)
 
-    assert longest_wait(fleet, site.submit("shop", [0.1], "mail")) < 3
+    assert longest_wait(fleet, site.submit("shop", [0.1], "mail")) < 4
+
+
+def test_older_long_tasks_without_fair_leave_threads_to_tenants(fleet):
+    site = site_with_reports(fleet, None)
+    site.submit("shop", [3600] * 20, "report")
+    task_ids = site.submit("import", durations(fleet, 100))
+
+    fleet.run(60)
+
+    assert fleet.waits.keys() >= set(task_ids)
+
+
+def test_a_tenant_that_waits_for_its_rate_costs_an_import_no_writes(fleet):
+    site = Site(fleet, fair="tenant")
+    site.start()
+    for worker in (Worker(fleet.queue, check=False), fleet.workers[0]):
+        worker.task("slow", fair="tenant", rate="1/h")(site.handle)
+    site.submit("small", [0] * 3, "slow")
+    site.submit("import", durations(fleet, 300, takes=0.3), batch_size=100)
+
+    fleet.run(20)
+
+    assert fleet.ended == 301
+    assert fleet.calls["put"] < 300 / 2
 
 
 def test_long_tasks_without_fair_put_no_other_behind_newer_ones(fleet):

@@ -40,13 +40,17 @@ class _Standing:
     turn: int = 0
     """The number of its last turn."""
 
-    def claims_against(self, kind: str) -> int:
+    def claims_against(self, kind: str, threads: int) -> int:
         """Return how many claims count against the tenant, if its next task is of this kind.
 
-        None do until one is of that kind, or a report of an hour would keep its tenant's mails from
-        any turn.
+        Beside many busy tenants, one claim is enough to lose every turn. So a report of an hour
+        does not count against its tenant's mails, and a mail that hangs does not count alone.
         """
-        return sum(self.claims_by_kind.values()) if self.claims_by_kind.get(kind) else 0
+        claims = sum(self.claims_by_kind.values())
+        if self.is_new:  # they are reads, and a second would give it two first turns
+            return claims
+        is_one_of_many_threads = claims == 1 and threads >= 4
+        return claims if self.claims_by_kind.get(kind) and not is_one_of_many_threads else 0
 
 
 class _Place(NamedTuple):
@@ -64,6 +68,7 @@ class RoundRobin:
     """The tenants that have due batches or claims in one worker."""
 
     _roster: Roster
+    _threads: int
     heaps: dict[str, dict[LaneKey, list[HeapItem]]] = field(factory=dict)
     """The queued batches, by tenant and lane."""
     _standings: defaultdict[str, _Standing] = field(
@@ -88,9 +93,10 @@ class RoundRobin:
         if rival is None or plain_item is None:
             return rival.item if rival else plain_item
         plain_place = self._place_of(plain_item)
-        if plain_item.candidate.due < rival.item.candidate.due:
-            # Tasks without `fair` would otherwise wait behind newer ones for as long as some long
-            # task of theirs runs, only because another function is fair.
+        is_older = plain_item.candidate.due < rival.item.candidate.due
+        if is_older and plain_place.claims < self._threads / 2:
+            # Tasks without `fair` would otherwise wait behind newer ones for as long as a few
+            # long tasks of theirs run, only because another function is fair.
             plain_place = plain_place._replace(claims=min(plain_place.claims, rival.claims))
         return min(plain_place, rival, key=self._sort_key).item
 
@@ -114,7 +120,7 @@ class RoundRobin:
     def _place_of(self, item: HeapItem) -> _Place:
         standing = self._standings[item.candidate.tenant]
         order = self._order_among_new_tenants(item) if standing.is_new else (standing.turn, 0)
-        claims = standing.claims_against(item.candidate.kind)
+        claims = standing.claims_against(item.candidate.kind, self._threads)
         return _Place(item.negated_priority, claims, standing.is_new, order, item)
 
     def _order_among_new_tenants(self, item: HeapItem) -> tuple[float, float]:
