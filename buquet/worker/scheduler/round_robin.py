@@ -28,6 +28,9 @@ MAX_NEW_TENANTS_IN_A_ROW = 7
 """After this many turns of new tenants, another tenant goes first. Otherwise an endless stream of
 new tenants would starve all backlogs."""
 
+TOGETHER_SECONDS = 5.0
+"""New tenants whose batches are due within the same span of this length count as equally old."""
+
 
 @define(eq=False)
 class _Standing:
@@ -59,7 +62,7 @@ class _Place(NamedTuple):
     negated_priority: int
     claims: int
     is_new: bool
-    order: tuple[float, float]
+    order: tuple[float, ...]
     item: HeapItem
 
 
@@ -119,11 +122,11 @@ class RoundRobin:
 
     def _place_of(self, item: HeapItem) -> _Place:
         standing = self._standings[item.candidate.tenant]
-        order = self._order_among_new_tenants(item) if standing.is_new else (standing.turn, 0)
+        order = self._order_among_new_tenants(item) if standing.is_new else (standing.turn,)
         claims = standing.claims_against(item.candidate.kind, self._threads)
         return _Place(item.negated_priority, claims, standing.is_new, order, item)
 
-    def _order_among_new_tenants(self, item: HeapItem) -> tuple[float, float]:
+    def _order_among_new_tenants(self, item: HeapItem) -> tuple[float, ...]:
         """Put the new tenants of this worker's share first, oldest first.
 
         Their shares go by the tenant's digest, as those of batches go by their ids. A tenant with a
@@ -133,8 +136,9 @@ class RoundRobin:
         candidate = item.candidate
         if self._roster.fleet_position(candidate.entry.task_type).owns(candidate.tenant):
             return -math.inf, candidate.due
-        # The others go as their batches would: by tier, and in an order that differs from peers'.
-        return item.rank, item.age
+        # Of the others, the newest go first: their owners have probably served the older ones.
+        # Those that came together go as their batches would, in an order that differs from peers'.
+        return -(candidate.due // TOGETHER_SECONDS), item.rank, item.age
 
     # --- batches
 
