@@ -86,6 +86,7 @@ class _PrunableBatch:
     key: str
     etag: str
     tasks: int
+    changed_at: datetime
     first_entry_key: str | None
     other_keys: tuple[str, ...]
     """The keys of the batch's large payloads, and its keys in the index of ended tasks."""
@@ -271,7 +272,8 @@ class Pruner:
             return PruneReport(errors=1)
         batch = loaded.batch
         others = (*index.all_ended_keys(batch), *chain(*map(payload_keys, batch.tasks)))
-        return _PrunableBatch(key, loaded.etag, len(batch.tasks), first_key, others)
+        changed_at = max((task.updated_at for task in batch.tasks), default=EPOCH)
+        return _PrunableBatch(key, loaded.etag, len(batch.tasks), changed_at, first_key, others)
 
     def _count_kept(self, batch: Batch, now: datetime) -> PruneReport | None:
         """Return None if the batch can be deleted; else count its kept tasks by reason."""
@@ -299,7 +301,7 @@ class Pruner:
         store = self._ledger.store
         if not self._is_dry and batches:
             self._check_store()
-            store.delete([batch.first_entry_key for batch in batches if batch.first_entry_key])
+            self._delete_first_entries([batch for batch in batches if batch.first_entry_key])
             is_gone = act_on_each(
                 lambda batch: store.delete_if(batch.key, batch.etag), batches, name="prune"
             )
@@ -307,6 +309,14 @@ class Pruner:
             self._delete_keys([key for batch in batches for key in batch.other_keys])
         report.batches += len(batches)
         report.tasks += sum(batch.tasks for batch in batches)
+
+    def _delete_first_entries(self, batches: Sequence[_PrunableBatch]) -> None:
+        if self._ledger.journal and batches:
+            with suppress(StoreAccessDenied):  # a policy may leave the journal out
+                # A crash may have left an entry that no record names. If this prune stopped before
+                # the batch is gone, a list that relied on the journal would miss that batch.
+                self._ledger.journal.move_start(max(batch.changed_at for batch in batches))
+        self._ledger.store.delete([key for batch in batches if (key := batch.first_entry_key)])
 
     def _delete_keys(self, old_keys: Sequence[str]) -> None:
         """Delete keys in bulk, except for payloads on SQLite.
