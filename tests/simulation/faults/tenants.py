@@ -9,6 +9,6 @@ wrap = catalog.wrap
 @wrap("idle", "a tenant gets one task at a time", "worker.scheduler.round_robin.RoundRobin.first")
 def _(first, round_robin, may_start, plain_item):
     def is_without_claims(batch):
-        return not round_robin._standings[batch.tenant].claims
+        return not any(round_robin._standings[batch.tenant].claims_by_kind.values())
 
     return first(round_robin, lambda each: is_without_claims(each) and may_start(each), plain_item)
