@@ -145,6 +145,11 @@ MECHANISMS = (
         workloads.long_tasks,
         {"scheduler.table.Table.claim_hints": returns("")},
     ),
+    Mechanism(
+        "early refills",
+        workloads.parts_of_a_join,
+        {"scheduler.table.MAX_PEERS_BATCHES_WITHOUT_REFILL": 10**9},
+    ),
     # --- the order
     Mechanism(
         "deadlines at risk",

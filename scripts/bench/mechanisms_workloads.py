@@ -250,6 +250,17 @@ def shared_batches(fleet: Fleet, settings: Settings) -> list[Result]:
     return [_price(fleet, fleet.ended)]
 
 
+def parts_of_a_join(fleet: Fleet, settings: Settings) -> list[Result]:
+    """16 workers run 600 tasks of 0.25 s, on which one more depends."""
+    part_ids = [fleet.submit(fleet.vary(0.25)) for _ in range(max(settings.sized(600), 300))]
+    fleet.submit(0, depends_on=part_ids)
+    fleet.calls.clear()
+    fleet.start(16)
+    fleet.finish()
+    fleet.run(3)
+    return [Result("reads", "a task", fleet.calls["get"] / len(part_ids))]
+
+
 def stuck_peer(fleet: Fleet, settings: Settings) -> list[Result]:
     """One of two single threads is stuck, beside 200 tasks of 1 s. The oldest ten are timed."""
     fleet.start(threads=1)

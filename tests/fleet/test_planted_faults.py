@@ -57,8 +57,8 @@ def _whatever_the_deadline(remove_reorderable, queue, now):
 
 
 def _from_the_present(begin_refill, table, now):
-    lanes, _ = begin_refill(table, now)
-    return lanes, (now, "z")
+    lanes, _, until = begin_refill(table, now)
+    return lanes, (now, "z"), until
 
 
 def _as_already_held(read, context, candidate, *rest, **options):

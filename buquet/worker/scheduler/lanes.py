@@ -47,7 +47,8 @@ class Lane:
     """The range of the index that a lane's candidates cover, and when the lane needs a refill."""
 
     first_position: EntrySortKey | None = None
-    """The index position of the lane's first due candidate, when the table was last arranged."""
+    last_position: EntrySortKey | None = None
+    """The index position of the lane's last due candidate, when the table was last arranged."""
     cut: EntrySortKey | None = None
     """The position from which the lane's entries may be missing from memory."""
     tasks: int = 0

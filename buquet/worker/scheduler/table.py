@@ -36,6 +36,10 @@ shared limit has no room, may keep a fifth of this number in addition."""
 LISTING_COST_IN_READS = 16
 """About how many reads cost as much as one listing."""
 
+MAX_PEERS_BATCHES_WITHOUT_REFILL = 4 * LISTING_COST_IN_READS
+"""If peers own more of a lane, it is listed again before this worker's share runs out, even if it
+is not cut. Otherwise the worker would go on to read many batches that its peers have run."""
+
 MAX_CLAIM_HINTS = 200
 """The most hashes of fully claimed entries that a claim stores in its batch, for peers to skip."""
 
@@ -305,11 +309,14 @@ class Table:
 
     def _plan_refill(self, lane_key: LaneKey, candidates: list[Candidate]) -> None:
         lane = self.lanes[lane_key]
+        own_count = self._count_own(candidates)
         lane.first_position = candidates[0].entry.position if candidates else None
+        lane.last_position = candidates[-1].entry.position if candidates else None
+        peers_own_many = len(candidates) - own_count > MAX_PEERS_BATCHES_WITHOUT_REFILL
         if not (candidates or lane.is_partial):
             del self.lanes[lane_key]
-        elif lane_key is not WAITING and lane.is_partial:
-            reads = self._reads_until_refill(candidates)
+        elif lane_key is not WAITING and (lane.is_partial or peers_own_many):
+            reads = _reads_until_refill(len(candidates), own_count)
             lane.reads_until_refill = min(lane.reads_until_refill, reads)
             if lane.rows_per_tenant >= LISTING_COST_IN_READS:
                 self._plan_refill_by_tenant(lane, candidates)
@@ -326,18 +333,16 @@ class Table:
             candidates_by_tenant[candidate.tenant].append(candidate)
         reads_by_tenant = lane.reads_by_tenant_until_refill
         for tenant in lane.cuts.keys() - {ALL_TENANTS}:
-            reads = self._reads_until_refill(candidates_by_tenant[tenant])
+            batches = candidates_by_tenant[tenant]
+            reads = _reads_until_refill(len(batches), self._count_own(batches))
             reads_by_tenant[tenant] = min(reads_by_tenant.get(tenant, reads), reads)
             if not reads:
                 lane.reads_until_refill = 0
 
-    def _reads_until_refill(self, candidates: list[Candidate]) -> int:
-        own_count = len(candidates)
-        if self._roster.peers:
-            own_count = sum(self._roster.owns(candidate.entry) for candidate in candidates)
-        # Before the worker's share runs out: peers have taken much of the rest by then.
-        reads = min(max(own_count, LISTING_COST_IN_READS), len(candidates))
-        return math.ceil(reads * 0.75)
+    def _count_own(self, candidates: list[Candidate]) -> int:
+        if not self._roster.peers:
+            return len(candidates)
+        return sum(self._roster.owns(candidate.entry) for candidate in candidates)
 
     def _trim(self, now: float) -> dict[LaneKey, list[TableRow]]:
         """Cut long lanes to fit in memory. Return each lane's due candidates, oldest first."""
@@ -407,8 +412,8 @@ class Table:
 
     # --- Changes made by scans
 
-    def begin_refill(self, now: float) -> tuple[list[LaneKey], EntrySortKey]:
-        """Mark the lanes that need to be listed again as refilling. Return them, and the start.
+    def begin_refill(self, now: float) -> tuple[list[LaneKey], EntrySortKey, EntrySortKey]:
+        """Mark the lanes that need to be listed again as refilling. Return them, and the range.
 
         The lanes of limit keys are refilled together: they may be hundreds, in the same pages.
         """
@@ -418,13 +423,15 @@ class Table:
         lane_keys = list(dict.fromkeys(lane_keys))
         end: EntrySortKey = (now, "z")
         since = end
+        until: EntrySortKey = (0.0, "")
         for lane_key in lane_keys:
             lane = self.lanes[lane_key]
             # Only peers change what is kept.
             front = lane.first_position if self._roster.peers else None
             since = min(since, lane.cut or end, front or end)
+            until = max(until, end if lane.cut else lane.last_position or end)
             lane.begin_refill()
-        return lane_keys, since
+        return lane_keys, since, until
 
     def increase_task_counts(self, tasks: Mapping[LaneKey, int]) -> None:
         """Raise each lane's task count to the number that a scan has found so far."""
@@ -491,6 +498,12 @@ class Table:
             lane = self.lanes.get(lane_key)
             if lane and lane.cut and lane_key is not WAITING:
                 lane.reads_until_refill = min(lane.reads_until_refill, queued_counts[lane_key])
+
+
+def _reads_until_refill(candidate_count: int, own_count: int) -> int:
+    # Before the worker's share runs out: peers have taken much of the rest by then.
+    reads = min(max(own_count, LISTING_COST_IN_READS), candidate_count)
+    return math.ceil(reads * 0.75)
 
 
 def _round_by_row(rows: list[TableRow]) -> dict[TableRow, int]:
