@@ -109,18 +109,20 @@ class SystemClock:
 class _SystemEvent:
     """An event that accepts any timeout, even centuries, and that a signal handler may set.
 
-    The lock of a `threading.Event` is not reentrant, so a signal handler that stops a worker would
-    hang if it had interrupted `wait`.
+    A `threading.Event` has a lock, so a signal handler that stops a worker would hang if it had
+    interrupted `wait` there. A reentrant lock won't do, since eventlet replaces those under their
+    users. So each waiting thread has a lock of its own, which `set` only releases.
     """
 
     def __init__(self) -> None:
-        self._changed = threading.Condition(threading.RLock())
         self._is_set = False
+        self._waiters: dict[threading.Lock, bool] = {}
 
     def set(self) -> None:
-        with self._changed:
-            self._is_set = True
-            self._changed.notify_all()
+        self._is_set = True
+        for waiter in self._waiters.copy():
+            if self._waiters.pop(waiter, False):  # or another call has released it
+                waiter.release()
 
     def clear(self) -> None:
         self._is_set = False
@@ -129,9 +131,14 @@ class _SystemEvent:
         return self._is_set
 
     def wait(self, timeout: float | None = None) -> bool:
-        seconds = None if timeout is None else min(timeout, threading.TIMEOUT_MAX)
-        with self._changed:
-            return self._is_set or self._changed.wait(seconds)
+        seconds = -1 if timeout is None else min(max(timeout, 0), threading.TIMEOUT_MAX)
+        waiter = threading.Lock()
+        waiter.acquire()
+        try:
+            self._waiters[waiter] = True  # first, or a `set` just after the check would be missed
+            return self._is_set or waiter.acquire(timeout=seconds)
+        finally:
+            self._waiters.pop(waiter, None)
 
 
 class StoreClock:

@@ -292,3 +292,27 @@ def test_the_machines_own_clock_gives_aware_times_in_utc() -> None:
     assert clock.monotonic() <= clock.monotonic()
     assert not clock.event().wait(0)
     clock.sleep(0)
+
+
+def test_a_signal_handler_may_set_an_event_at_any_point_of_a_wait():
+    def wait(seconds, set_at_step):
+        """Return the result of a wait, and the calls and returns that it has gone through."""
+        event = SystemClock().event()
+        steps = []
+
+        def interrupt(frame, kind, argument):
+            steps.append((kind, getattr(argument, "__name__", "")))
+            if len(steps) - 1 == set_at_step:
+                event.set()
+
+        sys.setprofile(interrupt)
+        try:
+            return event.wait(seconds), steps
+        finally:
+            sys.setprofile(None)
+
+    was_set, steps = wait(0, set_at_step=None)
+    blocking_step = max(n for n, step in enumerate(steps) if step == ("c_call", "acquire"))
+
+    assert not was_set
+    assert all(wait(5, step)[0] for step in range(blocking_step + 1))

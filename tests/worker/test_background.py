@@ -158,11 +158,7 @@ def signal_to_stop(worker):
 def test_a_signal_handler_does_not_wait_for_the_run_that_it_interrupts(
     worker, signal_to_stop, monkeypatch
 ):
-    def wait(timer, *_, **__):
-        with timer._woken._changed:  # as `Event.wait` holds it for a moment
-            signal_to_stop()
-
-    monkeypatch.setattr(Timer, "wait", wait)
+    monkeypatch.setattr(Timer, "wait", lambda *_, **__: signal_to_stop())
     worker.run()
 
     assert worker.queue.workers() == ()
