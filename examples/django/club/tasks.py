@@ -19,7 +19,7 @@ except ImportError:  # Django 5.2
 MAIL_SERVER = Limit("mail server", concurrency=2)  # across all workers
 
 
-@tasks.task("welcome", limit=MAIL_SERVER)
+@tasks.task("welcome", limit=MAIL_SERVER, fair=True)  # so it passes a pile of reports
 def welcome(member_id):
     member = Member.objects.get(pk=member_id)
     send_mail("Welcome to the club", "Good to have you.", None, [member.email])
@@ -31,7 +31,7 @@ def remind(meeting):
         send_mail(f"Soon: {meeting}", "See you there.", None, [member.email])
 
 
-@tasks.task("report", fair=True)  # a pile of reports takes turns with the mails
+@tasks.task("report")
 def report(context):
     members = Member.objects.all()
     providers = Counter()
