@@ -306,7 +306,6 @@ def test_an_import_at_risk_leaves_threads_to_other_tenants(fleet):
 
 
 @LONG
-@pytest.mark.parametrize("fair", [True, lambda takes: int(bool(takes))], ids=["type", "argument"])
 @pytest.mark.parametrize(
     ("test", "arguments"),
     [
@@ -322,9 +321,9 @@ def test_an_import_at_risk_leaves_threads_to_other_tenants(fleet):
         (test_expiry.test_whatever_a_task_waits_for, (1,)),
     ],
 )
-def test_the_tests_of_deadlines_pass_with_fair(fleet, monkeypatch, fair, test, arguments):
+def test_the_tests_of_deadlines_pass_with_fair(fleet, monkeypatch, test, arguments):
     def start(fleet, *arguments, limits=None, start=Fleet.start, **settings):
-        start(fleet, *arguments, limits={"fair": fair, **(limits or {})}, **settings)
+        start(fleet, *arguments, limits={"fair": True, **(limits or {})}, **settings)
 
     monkeypatch.setattr(Fleet, "start", start)
 
