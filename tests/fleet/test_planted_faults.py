@@ -247,8 +247,16 @@ FAULTS = [
     noticed(
         "claims count against a tenant whatever their kind",
         f"{ROUND_ROBIN}._Standing.claims_against",
-        lambda _, standing, *_rest: sum(standing.claims_by_kind.values()),
+        lambda _, standing, _kind: standing.claims,
         test_tenants.test_long_tasks_do_not_starve_the_mails_of_their_tenant,
+    ),
+    noticed(
+        "a lone claim is waived for any number of tenants",
+        f"{ROUND_ROBIN}.RoundRobin._waive_lone_claim",
+        lambda waive, round_robin, place: waive(
+            altered(round_robin, "_tenants_with_several_claims", 0), place
+        ),
+        test_tenants.test_short_tasks_keep_a_thread_beside_several_tenants_with_long_ones,
     ),
     noticed(
         "new tenants always go first",

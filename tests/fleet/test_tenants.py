@@ -130,6 +130,23 @@ def test_short_tasks_keep_three_of_eight_threads_beside_long_ones(fleet, small_t
     assert fleet.waits.keys() >= set(thumbnails)
 
 
+@pytest.mark.parametrize("fair", [None, "tenant"])
+@pytest.mark.parametrize("imports", [4, 6])
+def test_short_tasks_keep_a_thread_beside_several_tenants_with_long_ones(fleet, imports, fair):
+    site = Site(fleet, fair="tenant")
+    site.start()
+    for worker in (Worker(fleet.queue, check=False), fleet.workers[0]):
+        worker.task("mail", fair=fair)(site.handle)
+    for customer in range(imports):
+        site.submit(customer, durations(fleet, 10, takes=20))
+    fleet.run(3)
+    mails = site.submit("shop", durations(fleet, 40, takes=0.5), "mail")
+
+    fleet.run(60)
+
+    assert fleet.waits.keys() >= set(mails)
+
+
 def site_with_reports(fleet, fair):
     """Return a site with ten busy customers, and with mails and reports that have this `fair`."""
     site = Site(fleet, fair="tenant")

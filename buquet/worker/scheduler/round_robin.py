@@ -32,28 +32,32 @@ TOGETHER_SECONDS = 5.0
 """New tenants whose batches are due within the same span of this length count as equally old."""
 
 
+MIN_THREADS_TO_WAIVE_A_CLAIM = 4
+"""With fewer threads, a second long task of one tenant would leave the others one at most."""
+
+_LineKey = tuple[LaneKey, bool, bool]
+
+
 @define(eq=False)
 class _Standing:
     """What decides a tenant's place in this worker."""
 
     is_new: bool = True
     """Whether the tenant has had no turn here since it last had nothing to run."""
-    claims_by_kind: defaultdict[str, int] = field(factory=lambda: defaultdict(int))
+    claims: int = 0
     """Its tasks that are running or claimed, and its batches that are being read."""
+    claims_by_kind: defaultdict[str, int] = field(factory=lambda: defaultdict(int))
     turn: int = 0
     """The number of its last turn."""
 
-    def claims_against(self, kind: str, threads: int) -> int:
+    def claims_against(self, kind: str) -> int:
         """Return how many claims count against the tenant, if its next task is of this kind.
 
         Beside many busy tenants, one claim is enough to lose every turn. So a report of an hour
-        does not count against its tenant's mails, and a mail that hangs does not count alone.
+        does not count against its tenant's mails.
         """
-        claims = sum(self.claims_by_kind.values())
-        if self.is_new:  # they are reads, and a second would give it two first turns
-            return claims
-        is_one_of_many_threads = claims == 1 and threads >= 4
-        return claims if self.claims_by_kind.get(kind) and not is_one_of_many_threads else 0
+        # A new tenant's claims are reads, and a second would give it two first turns.
+        return self.claims if self.is_new or self.claims_by_kind.get(kind) else 0
 
 
 class _Place(NamedTuple):
@@ -64,6 +68,13 @@ class _Place(NamedTuple):
     is_new: bool
     order: tuple[float, ...]
     item: HeapItem
+
+    @property
+    def has_lone_claim(self) -> bool:
+        return self.claims == 1 and not self.is_new
+
+    def line_in(self, lane: LaneKey) -> _LineKey:
+        return lane, self.is_new, self.has_lone_claim
 
 
 @define(eq=False)
@@ -77,12 +88,14 @@ class RoundRobin:
     _standings: defaultdict[str, _Standing] = field(
         factory=lambda: defaultdict(_Standing, {"": _Standing(is_new=False)})
     )
-    _lines: dict[tuple[LaneKey, bool], list[_Place]] = field(factory=dict)
-    """For each lane, a heap of its new tenants' places and a heap of the others'."""
+    _lines: dict[_LineKey, list[_Place]] = field(factory=dict)
+    """Heaps of places. In each lane, new tenants and those with a lone claim have a line of their
+    own, since their rank among the others changes from turn to turn."""
     _places: dict[tuple[LaneKey, str], _Place] = field(factory=dict)
     """The current places, by lane and tenant. Any other place in a line is outdated."""
     _last_turn: int = 0
     _new_tenants_in_a_row: int = 0
+    _tenants_with_several_claims: int = 0
 
     def __contains__(self, tenant: str) -> bool:
         return tenant in self._standings
@@ -91,17 +104,28 @@ class RoundRobin:
         self, may_start: Callable[[Candidate], bool], plain_item: HeapItem | None
     ) -> HeapItem | None:
         """Return the next batch that may start, given the first such batch without `fair`."""
-        places = sorted((line[0] for line in self._lines.values()), key=self._sort_key)
+        heads = (self._waive_lone_claim(line[0]) for line in self._lines.values())
+        places = sorted(heads, key=self._sort_key)
         rival = next((place for place in places if may_start(place.item.candidate)), None)
         if rival is None or plain_item is None:
             return rival.item if rival else plain_item
-        plain_place = self._place_of(plain_item)
+        plain_place = self._waive_lone_claim(self._place_of(plain_item))
         is_older = plain_item.candidate.due < rival.item.candidate.due
         if is_older and plain_place.claims < self._threads / 2:
             # Tasks without `fair` would otherwise wait behind newer ones for as long as a few
             # long tasks of theirs run, only because another function is fair.
             plain_place = plain_place._replace(claims=min(plain_place.claims, rival.claims))
         return min(plain_place, rival, key=self._sort_key).item
+
+    def _waive_lone_claim(self, place: _Place) -> _Place:
+        """Let a tenant's only claim not count, or a mail that hangs would hold up all its mails.
+
+        That holds only while no tenant has several claims. Otherwise each tenant with long tasks
+        would come to have two threads, and a few of them would have all.
+        """
+        if self._tenants_with_several_claims or self._threads < MIN_THREADS_TO_WAIVE_A_CLAIM:
+            return place
+        return place._replace(claims=0) if place.has_lone_claim else place
 
     def _sort_key(self, place: _Place) -> tuple[int, int, bool, _Place]:
         new_tenants_go_first = self._new_tenants_in_a_row < MAX_NEW_TENANTS_IN_A_ROW
@@ -123,7 +147,7 @@ class RoundRobin:
     def _place_of(self, item: HeapItem) -> _Place:
         standing = self._standings[item.candidate.tenant]
         order = self._order_among_new_tenants(item) if standing.is_new else (standing.turn,)
-        claims = standing.claims_against(item.candidate.kind, self._threads)
+        claims = standing.claims_against(item.candidate.kind)
         return _Place(item.negated_priority, claims, standing.is_new, order, item)
 
     def _order_among_new_tenants(self, item: HeapItem) -> tuple[float, ...]:
@@ -178,23 +202,28 @@ class RoundRobin:
         """Give a tenant a new place in a lane, since its standing or its next batch has changed."""
         previous_place = self._places.get((lane, tenant))
         place = self._places[lane, tenant] = self._place_of(self.heaps[tenant][lane][0])
-        heappush(self._lines.setdefault((lane, place.is_new), []), place)
+        heappush(self._lines.setdefault(place.line_in(lane), []), place)
         if previous_place:
             self._drop_place(lane, previous_place)
 
     def _drop_place(self, lane: LaneKey, place: _Place) -> None:
         """Keep outdated places from the front of a line, after one of them has become outdated."""
-        line = self._lines[lane, place.is_new]
+        line_key = place.line_in(lane)
+        line = self._lines[line_key]
         while line and self._places.get((lane, line[0].item.candidate.tenant)) is not line[0]:
             heappop(line)
         if not line:
-            del self._lines[lane, place.is_new]
+            del self._lines[line_key]
 
     # --- events
 
     def count_claims(self, tenant: str, kind: str, count: int) -> None:
         """Count a tenant's claims or reads. A negative count ends them."""
-        self._standings[tenant].claims_by_kind[kind] += count
+        standing = self._standings[tenant]
+        had_several_claims = standing.claims > 1
+        standing.claims += count
+        standing.claims_by_kind[kind] += count
+        self._tenants_with_several_claims += (standing.claims > 1) - had_several_claims
         for lane in self.heaps.get(tenant, ()):
             self._line_up(tenant, lane)
 
@@ -205,12 +234,10 @@ class RoundRobin:
         self._last_turn += 1
         standing.is_new = False
         standing.turn = self._last_turn
-        standing.claims_by_kind[kind] += claims
-        for lane in self.heaps.get(tenant, ()):
-            self._line_up(tenant, lane)
+        self.count_claims(tenant, kind, claims)
 
     def keep_only(self, tenants: Collection[str]) -> None:
         """Forget all other tenants that have no claims. Call it only while no batch is queued."""
         for tenant, standing in tuple(self._standings.items()):
-            if tenant and tenant not in tenants and not sum(standing.claims_by_kind.values()):
+            if tenant and tenant not in tenants and not standing.claims:
                 del self._standings[tenant]
