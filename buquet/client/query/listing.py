@@ -16,7 +16,7 @@ from typing import cast
 from attrs import evolve
 
 from buquet.client.query import sql
-from buquet.client.query.candidates import CandidateBatch, KeyLister
+from buquet.client.query.candidates import MODIFIED_TIME_TOLERANCE, CandidateBatch, KeyLister
 from buquet.client.query.listed import ListedCandidates
 from buquet.client.query.read_ahead import ReadAhead, read_each, reading_threads
 from buquet.client.query.recent import read_object
@@ -37,8 +37,8 @@ from buquet.store.base import PAGE, SqlStore, StoreProxy
 logger = logging.getLogger("buquet.client.query.ended")  # users filter by this name
 
 MAX_SORTED_BATCHES = 50
-"""The most batches that are read and sorted before the next task is yielded, without SQL or a
-journal."""
+"""The most batches that are read and sorted before the next task is yielded, without SQL. With a
+journal, only those count that look copied: to put them in order, a list would have to read all."""
 
 TASKS_PER_ROUND = (1, 50, 150, 1000, 10_000)
 """How many tasks a list on SQLite puts in order before it reads them. The last number repeats.
@@ -168,7 +168,7 @@ class Search:
             tasks = self._read_in_order(sql.candidate_tasks(store, wanted))
             yield from self._matching(tasks, wanted)
             return
-        held = SortBuffer(math.inf if self._ledger.journal else MAX_SORTED_BATCHES)
+        held = SortBuffer(MAX_SORTED_BATCHES)
         self._lister = KeyLister(store, wanted, self._pages_left)
         listed = ListedCandidates(self._unmetered, self._lister, self._new_read_ahead)
         precision = timedelta(seconds=1)
@@ -178,7 +178,8 @@ class Search:
                 batches = self._ahead.read(self._read, candidates)
                 for candidate, batch in zip(candidates, batches, strict=True):
                     if batch:
-                        held.add(self._matching(batch.tasks, wanted))
+                        is_counted = not self._ledger.journal or _looks_copied(batch, candidate)
+                        held.add(self._matching(batch.tasks, wanted), is_counted=is_counted)
                     yield from held.release(after=candidate.modified - precision)
         except BudgetExhausted:
             self._is_exhausted = True
@@ -242,6 +243,14 @@ class Search:
                     yield task
             except SINGLE_BATCH_ERRORS as error:  # a filter on the input may have to read it
                 self._ledger.log_skipped(task.batch_id, error)
+
+
+def _looks_copied(batch: Batch, candidate: CandidateBatch) -> bool:
+    """Tell whether nothing in a batch explains why it was written so late."""
+    if any(task.status is TaskStatus.RUNNING for task in batch.tasks):
+        return False  # its worker writes the batch to park the entry
+    times = [task.updated_at for task in batch.tasks] + [mark.at for mark in batch.marks]
+    return candidate.modified - max([EPOCH, *times]) > MODIFIED_TIME_TOLERANCE
 
 
 def read_batch(ledger: Ledger, batch_id: str, entry: Entry | None = None) -> Batch | None:

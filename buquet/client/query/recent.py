@@ -15,6 +15,7 @@ from operator import attrgetter
 from attrs import define, evolve, field
 
 from buquet.client.query.candidates import (
+    MODIFIED_TIME_TOLERANCE,
     CandidateBatch,
     KeyLister,
     ListedIndex,
@@ -55,6 +56,7 @@ class RecentBatches:
     _records_ahead: ReadAhead
     _probed: set[str] = field(factory=set, init=False)
     _has_reached_since: bool = field(default=False, init=False)
+    _journal_listed_at: datetime = field(default=EPOCH, init=False)
 
     @cached_property
     def _workers(self) -> tuple[WorkerRecord, ...]:
@@ -81,6 +83,7 @@ class RecentBatches:
             return
         wanted_since = earliest_write(self._lister.wanted)
         earliest = max(start, wanted_since)
+        self._journal_listed_at = self._lister.store.now()
         reader = JournalReader(self._lister.store, earliest, self._records_ahead)
         sources = [self._probe(), self._recorded(reader, earliest)]
         if self._wants_unfinished:
@@ -91,7 +94,7 @@ class RecentBatches:
             sources += [
                 ended_batches(self._lister.store, each, earliest) for each in sorted(statuses)
             ]
-        yield from takewhile(lambda each: each.batch_id != _JOURNAL_END, _merged(*sources))
+        yield from _before_journal_end(_merged(*sources))
         self._has_reached_since = reader.has_reached_earliest and start <= wanted_since
 
     def rest(self) -> Iterable[CandidateBatch] | None:
@@ -102,19 +105,33 @@ class RecentBatches:
         if not self._has_reached_since:
             return None
         # Their entries are older than `since`, so without an object they can't match.
-        unprobed = (
+        unprobed = [
             evolve(candidate, needs_object=True)
             for candidate in (self._entries() if self._wants_unfinished else self._listed_entries)
             if candidate.batch_id not in self._probed
-        )
+        ]
         if self._wants_unfinished:
-            return unprobed
+            ended = self._ended_meanwhile()
+            return None if ended is None else ended + unprobed
         now = self._lister.store.now()
         first_page = self._index.first_page
         last = keys.parse_entry(first_page[-1].key) if len(first_page) == PAGE else None
         if last and last.due <= now.timestamp():
             return None
         return [each for each in unprobed if each.entry and may_be_started(each.entry, now)]
+
+    def _ended_meanwhile(self) -> list[CandidateBatch] | None:
+        """Return the batches that may have left the index unseen; None if the journal can't tell.
+
+        The middle of a backlog is listed after the journal, so a batch that ends in between is in
+        neither listing.
+        """
+        if self._index.complete_since == EPOCH:
+            return []
+        earliest = self._journal_listed_at - MODIFIED_TIME_TOLERANCE
+        reader = JournalReader(self._lister.store, earliest, self._records_ahead)
+        ended = list(_before_journal_end(self._recorded(reader, earliest)))
+        return ended if reader.has_reached_earliest else None
 
     def _probe(self) -> list[CandidateBatch]:
         """Read the unfinished batches that may have changed since their entries were written."""
@@ -131,8 +148,8 @@ class RecentBatches:
         since = self._index.complete_since
         yield from newest_first(each for each in self._index.recent if each.modified >= since)
         if since > EPOCH:
-            whole = self._lister.walk(keys.READY, self._index.first_page)
-            yield from newest_first(each for each in whole if each.modified < since)
+            # New entries count too: a worker may have replaced an old one since the first listing.
+            yield from newest_first(self._lister.walk(keys.READY, self._index.first_page))
 
     def _recorded(self, reader: JournalReader, earliest: datetime) -> Iterator[CandidateBatch]:
         """Yield the batches in the journal, and then mark the time at which its reading ended."""
@@ -171,6 +188,10 @@ def ended_batches(store: Store, status: TaskStatus, earliest: datetime) -> Itera
     recent = takewhile(lambda pair: pair[0].minute >= keys.minute_of(earliest), parsed)
     for _, of_minute in groupby(recent, key=lambda pair: pair[0].minute):
         yield from newest_first(CandidateBatch(key.batch_id, at) for key, at in of_minute)
+
+
+def _before_journal_end(candidates: Iterable[CandidateBatch]) -> Iterator[CandidateBatch]:
+    return takewhile(lambda each: each.batch_id != _JOURNAL_END, candidates)
 
 
 def _merged(*sources: Iterable[CandidateBatch]) -> Iterator[CandidateBatch]:

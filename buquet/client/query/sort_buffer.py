@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterable, Iterator
 from datetime import datetime, timedelta
 from heapq import heappop, heappush
@@ -22,17 +21,21 @@ MAX_HELD_TASKS = 50_000
 class SortBuffer:
     """Holds the tasks that have been read until they can be yielded in order."""
 
-    _most_batches: float = math.inf
+    _most_counted_batches: int
     _batches: list[tuple[timedelta, int, list[Task]]] = field(factory=list, init=False)
     """A heap by each batch's newest task. Its tasks are sorted, the newest last."""
     _numbers: Iterator[int] = field(factory=count, init=False)
+    _counted_batches: set[int] = field(factory=set, init=False)
     _held_tasks: int = field(default=0, init=False)
 
-    def add(self, tasks: Iterable[Task]) -> None:
-        """Hold the matching tasks of one batch."""
+    def add(self, tasks: Iterable[Task], *, is_counted: bool) -> None:
+        """Hold the matching tasks of one batch, which may count toward the limit on batches."""
         if found := sorted(tasks, key=attrgetter("updated_at")):
+            number = next(self._numbers)
+            if is_counted:
+                self._counted_batches.add(number)
             self._held_tasks += len(found)
-            self._push(next(self._numbers), found)
+            self._push(number, found)
 
     def release(self, after: datetime | None) -> Iterator[Task]:
         """Remove and yield the held tasks that changed after `after` (None: all), newest first.
@@ -49,10 +52,13 @@ class SortBuffer:
             self._held_tasks -= 1
             if tasks:
                 self._push(number, tasks)
+            else:
+                self._counted_batches.discard(number)
             yield newest
 
     def _has_room(self) -> bool:
-        return len(self._batches) <= self._most_batches and self._held_tasks <= MAX_HELD_TASKS
+        has_few_batches = len(self._counted_batches) <= self._most_counted_batches
+        return has_few_batches and self._held_tasks <= MAX_HELD_TASKS
 
     def _push(self, number: int, tasks: list[Task]) -> None:
         heappush(self._batches, (EPOCH - tasks[-1].updated_at, number, tasks))

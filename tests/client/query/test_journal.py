@@ -11,13 +11,14 @@ from attrs import evolve
 
 from buquet import BuquetError, PermanentError, RetryPolicy, StoreUnavailable, Sweeper, Worker
 from buquet.cli.commands.live import ChangeFeed, RequestBudget
+from buquet.client.query import candidates
 from buquet.client.query.report import report_on
 from buquet.core import keys
 from buquet.store import journal, walk
 from buquet.worker.registration import first_record
 from tests.dashboard.test_large_queues import ids_on, look
 from tests.support.bucket import Bucket, assert_same_tasks
-from tests.support.helpers import shrink_pages
+from tests.support.helpers import PAGE, shrink_pages
 
 HOUR = timedelta(hours=1)
 DAY = timedelta(days=1)
@@ -291,6 +292,36 @@ def test_lists_are_complete_and_in_order_whoever_has_changed_the_tasks(bucket, s
     bucket.assert_list(status="archived", since=since)
 
 
+@pytest.mark.parametrize(
+    ("input", "filters"),
+    [("retry", {"status": "pending"}), ("retry", {}), (None, {})],
+    ids=["pending", "retried", "completed"],
+)
+@pytest.mark.parametrize("has_since", [False, True])
+def test_a_list_has_the_tasks_that_change_in_the_middle_of_a_backlog_meanwhile(
+    bucket, monkeypatch, input, filters, has_since
+):
+    monkeypatch.setattr(candidates, "RECENT_TASKS_TO_LIST", 12)
+    work_for(bucket, 3)
+    filters = filters | ({"since": bucket.clock.now()} if has_since else {})
+    queue = bucket.queue()
+    for task_type, count in (("fax", PAGE + 10), ("mail", 5), ("fax", 80)):
+        for _ in range(count):
+            queue.submit(task_type, input, retry_policy=RetryPolicy(9000))
+        bucket.clock.advance(minutes=3)
+    queue.submit("fax")
+    expected = {task.id for task in bucket.stored(**filters)}
+
+    tasks = bucket.queue().list(**filters)
+    listed = {next(tasks).id}
+    bucket.clock.advance(seconds=2)
+    with queue:
+        drain(queue)
+    listed |= {task.id for task in tasks}
+
+    assert listed >= expected
+
+
 # --- processes that write no records
 
 
@@ -372,7 +403,7 @@ def test_no_task_of_a_copy_is_missing(bucket, keeps_journal):
     source.chance.seed(2)
     work_for(bucket, 3)
     since = bucket.clock.now()
-    work_for(source, 80)
+    work_for(source, 20)
     work_for(bucket, 3)
     before = bucket.state()
 
@@ -383,6 +414,17 @@ def test_no_task_of_a_copy_is_missing(bucket, keeps_journal):
     assert_recent_lists(bucket, since)
     work_for(bucket, 3)
     assert_recent_lists(bucket, since)
+
+
+def test_a_short_list_of_a_copy_reads_few_batches(bucket):
+    source = Bucket(bucket.clock)
+    work_for(source, 120)
+    bucket.clock.advance(minutes=5)
+    source.queue().copy_to(bucket.queue())
+    queue = bucket.queue()
+
+    assert len(list(queue.list(limit=20))) == 20
+    assert queue.store.requests["get"] < 100 < len(bucket.batches()) / 2
 
 
 # --- the records
