@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import zlib
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
 from functools import partial
 from typing import Any, TypeVar
@@ -91,7 +91,14 @@ class SimStore(Store):
         self.clock = SimClock(self.process)
         self._store_clock = StoreClock(self.clock)
         self.entry_journal = Journal(self)
-        self._drops = PendingDeletes(self.entry_journal.record_and_delete, self.clock)
+        self._drops = PendingDeletes(partial(self._drop, self.entry_journal), self.clock)
+
+    def _drop(self, journal: Journal, keys: Sequence[str]) -> None:
+        try:
+            journal.record_and_delete(keys)
+        except StoreError:  # without their record, the delete is not even sent
+            self.server.undeleted.update(keys)
+            raise
 
     def get(self, key: str, *, unless: str | None = None) -> Stored | None:
         if key == DOORBELL:

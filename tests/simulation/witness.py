@@ -160,7 +160,7 @@ class Witness(MemoryStore):
     droppers: dict[str, list[Process]] = field(factory=lambda: defaultdict(list))
     """Those who have begun a commit that is to delete a key, by that key."""
     undeleted: set[str] = field(factory=set)
-    """The keys of which a delete has failed."""
+    """The keys of which a delete has failed, or the record that precedes it."""
     created: dict[str, datetime] = field(factory=dict)
     """When each batch came to be."""
     deleted: dict[str, Task] = field(factory=dict)
