@@ -247,6 +247,8 @@ class Search:
 
 def _looks_copied(batch: Batch, candidate: CandidateBatch) -> bool:
     """Tell whether nothing in a batch explains why it was written so late."""
+    if candidate.needs_object:
+        return False  # its time is that of a record or an old entry, and not of its own write
     if any(task.status is TaskStatus.RUNNING for task in batch.tasks):
         return False  # its worker writes the batch to park the entry
     times = [task.updated_at for task in batch.tasks] + [mark.at for mark in batch.marks]

@@ -416,6 +416,19 @@ def test_no_task_of_a_copy_is_missing(bucket, keeps_journal):
     assert_recent_lists(bucket, since)
 
 
+def test_records_that_are_written_late_leave_a_list_in_order(bucket):
+    work_for(bucket, 3)
+    dead = bucket.queue()
+    for task in dead.submit_many([("mail", None)] * 80, batch_size=1):
+        dead.cancel(task.id)
+    bucket.clock.advance(minutes=10)
+    bucket.queue().submit_many([("fax", None)] * 10, batch_size=1)
+    bucket.clock.advance(seconds=5)
+    drain(bucket.queue())
+
+    bucket.assert_list(limit=10)
+
+
 def test_a_short_list_of_a_copy_reads_few_batches(bucket):
     source = Bucket(bucket.clock)
     work_for(source, 120)
