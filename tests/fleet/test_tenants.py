@@ -175,6 +175,16 @@ def test_long_tasks_do_not_starve_the_mails_of_their_tenant(fleet, fair, long_ty
     assert longest_wait(fleet, site.submit("shop", [0.1], "mail")) < 4
 
 
+def test_long_tasks_without_fair_do_not_make_a_tenant_wait_for_its_hung_mail(fleet):
+    site = site_with_reports(fleet, None)
+    site.submit("", [3600] * 2, "report")
+    site.submit("shop", [3600])
+    keep_customers_busy(site)
+    fleet.run(6)
+
+    assert longest_wait(fleet, site.submit("shop", [0.1])) < 4
+
+
 def test_older_long_tasks_without_fair_leave_threads_to_tenants(fleet):
     site = site_with_reports(fleet, None)
     site.submit("shop", [3600] * 20, "report")

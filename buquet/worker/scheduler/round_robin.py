@@ -223,7 +223,8 @@ class RoundRobin:
         had_several_claims = standing.claims > 1
         standing.claims += count
         standing.claims_by_kind[kind] += count
-        self._tenants_with_several_claims += (standing.claims > 1) - had_several_claims
+        if tenant:  # tasks without `fair` often have several, and would end the waiver for all
+            self._tenants_with_several_claims += (standing.claims > 1) - had_several_claims
         for lane in self.heaps.get(tenant, ()):
             self._line_up(tenant, lane)
 
