@@ -36,11 +36,13 @@ from buquet import (  # noqa: E402 -- of this very tree, and not another that is
     WaitTimeout,
     connect,
 )
+from buquet.process.exits import FAILED  # noqa: E402
 from tests.support.s3_servers import ACCESS_KEY, REGION, SECRET_KEY, missing, run_seaweedfs  # noqa: E402
 
 ENDINGS = [*16 * ["complete"], "retry", "reschedule", "fail"]
 SECONDS = [0.0, 0.0, 0.01, 0.05, 0.1, 0.5]
 SIGNALS = {"kills": signal.SIGKILL, "stops": signal.SIGTERM, "holds": signal.SIGSTOP}
+FORCED_EXIT_MESSAGE = "The process did not exit on its own."
 
 
 @frozen(kw_only=True)
@@ -115,6 +117,9 @@ class Herd:
     """How many have left with each."""
     _processes: list[subprocess.Popen[bytes]] = field(factory=list)
     _held: dict[subprocess.Popen[bytes], int] = field(factory=dict)
+    _stopped: set[subprocess.Popen[bytes]] = field(factory=set)
+    _hurried: set[subprocess.Popen[bytes]] = field(factory=set)
+    """The workers that were stopped again, or held while they stopped."""
 
     def fill(self) -> None:
         """Start as many as are missing."""
@@ -134,7 +139,7 @@ class Herd:
         if act == "holds":
             self._held[victim] = self.chance.randint(1, 10)
         self.acts[act] += 1
-        victim.send_signal(SIGNALS[act])
+        self._signal(victim, SIGNALS[act])
         if act == "kills":
             victim.wait()
 
@@ -147,7 +152,7 @@ class Herd:
     def end(self) -> None:
         """Tell all to leave."""
         for process in self._processes:
-            process.send_signal(signal.SIGTERM)
+            self._signal(process, signal.SIGTERM)
         self.exit_codes.update(process.wait(60) for process in self._processes)
 
     def kill(self) -> None:
@@ -155,6 +160,18 @@ class Herd:
         for process in self._processes:
             process.kill()
             process.wait()
+
+    def count_forced_exits(self) -> int:
+        """Count the workers that were left no time to stop, and said so as they exited with 1."""
+        failures = sum(process.returncode == FAILED for process in self._hurried)
+        return min(failures, self.log.read_text(errors="replace").count(FORCED_EXIT_MESSAGE))
+
+    def _signal(self, process: subprocess.Popen[bytes], number: signal.Signals) -> None:
+        if process in self._stopped:
+            self._hurried.add(process)
+        if number == signal.SIGTERM:
+            self._stopped.add(process)
+        process.send_signal(number)
 
     def _let_go(self) -> None:
         self._held = {process: rounds - 1 for process, rounds in self._held.items()}
@@ -189,13 +206,15 @@ class Report:
     lost: tuple[str, ...]
     twice: tuple[str, ...]
     exit_codes: Counter[int]
+    forced_exits: int
 
     @property
     def is_good(self) -> bool:
         """Whether nothing was lost, nothing ended twice, and all workers left in order."""
         # One that has only just been started is not ready to take the signal yet.
         in_order = {0, -signal.SIGTERM, -signal.SIGKILL}
-        return not (self.lost or self.twice or self.exit_codes.keys() - in_order)
+        unforced_exit_codes = self.exit_codes - Counter({FAILED: self.forced_exits})
+        return not (self.lost or self.twice or unforced_exit_codes.keys() - in_order)
 
     def rows(self) -> Iterator[tuple[str, str]]:
         """Return the rows of a table."""
@@ -209,6 +228,7 @@ class Report:
         yield "lost", " ".join([str(len(self.lost)), *self.lost[:5]])
         for code, number in sorted(self.exit_codes.items()):
             yield f"exit code {code}", f"{number:,}"
+        yield "forced exits", f"{self.forced_exits:,}"
 
 
 def soak(settings: Settings, environment: dict[str, str], log: Path) -> Report:
@@ -273,6 +293,7 @@ def report(queue: Queue, task_ids: Sequence[str], herd: Herd) -> Report:
             if has_ended(task) and (count_ends(task) != 1 or before[each] != task)
         ),
         exit_codes=herd.exit_codes,
+        forced_exits=herd.count_forced_exits(),
     )
 
 
@@ -317,7 +338,9 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--store", choices=("sqlite", "seaweedfs"), default="sqlite")
     parser.add_argument("--seed", type=int, default=0, help="for another course of events")
     parser.add_argument("--lease", type=float, default=2.0, help="the lease in seconds")
-    parser.add_argument("--log", type=Path, help="where the workers log; else it is not kept")
+    parser.add_argument(
+        "--log", type=Path, help="where the workers log; else shown only on failure"
+    )
     return parser.parse_args()
 
 
@@ -333,7 +356,10 @@ def main() -> int:
     with tempfile.TemporaryDirectory(prefix="buquet-soak-") as name:
         folder = Path(name)
         with store(settings.store, folder) as environment:
-            found = soak(settings, environment, given.log or folder / "workers.log")
+            log = given.log or folder / "workers.log"
+            found = soak(settings, environment, log)
+        if not found.is_good:  # the next run may well pass, and this log is about to be deleted
+            print(log.read_text(errors="replace"), file=sys.stderr)
     print(f"{settings.seconds:g} s on {settings.store}, seed {settings.seed}")
     for row in found.rows():
         print(f"{row[0]:12} {row[1]:>8}")
