@@ -429,8 +429,9 @@ def test_records_that_are_written_late_leave_a_list_in_order(bucket):
     bucket.assert_list(limit=10)
 
 
-def test_a_short_list_of_a_copy_reads_few_batches(bucket):
+def test_lists_of_a_large_copy_are_complete_and_a_short_one_reads_few_batches(bucket):
     source = Bucket(bucket.clock)
+    since = bucket.clock.now() + DAY
     work_for(source, 120)
     bucket.clock.advance(minutes=5)
     source.queue().copy_to(bucket.queue())
@@ -438,6 +439,9 @@ def test_a_short_list_of_a_copy_reads_few_batches(bucket):
 
     assert len(list(queue.list(limit=20))) == 20
     assert queue.store.requests["get"] < 100 < len(bucket.batches()) / 2
+    for filters in ({}, {"status": "completed", "since": since}):
+        listed_ids = sorted(task.id for task in queue.list(**filters))
+        assert listed_ids == sorted(task.id for task in bucket.stored(**filters))
 
 
 # --- the records
