@@ -15,7 +15,7 @@ from attrs import evolve, frozen
 
 from buquet.client.intake import NewTask, PreparedOptions, Submission
 from buquet.client.queue import Queue
-from buquet.client.submit import build, insert, unique
+from buquet.client.submit import build, insert, slow_loops, unique
 from buquet.client.submit.build import Item
 from buquet.core import keys, payload
 from buquet.core.model import Task
@@ -26,10 +26,6 @@ from buquet.handlers.options import SubmitOptions
 from buquet.store.patience import with_shared_deadline
 
 TypeInputOptions = tuple[str, Any, SubmitOptions]
-
-ON_COMMIT_SCOPE = "on commit"
-"""The `idempotency_scope` of calls that are stored on commit. Each gets a random unique key, so
-that its task id is known before the task is stored."""
 
 
 @frozen
@@ -111,7 +107,9 @@ def store(queue: Queue, item: Item, on_stored: Callable[[Task], None] = lambda _
     """Store the item of a captured call. In immediate mode, run its task after `on_stored`."""
     with queue.immediate.deferring_runs() if queue.immediate else nullcontext():
         with queue.hooks.running_pending_on_exit():
+            started_at = queue.store.clock.monotonic()
             stored = with_shared_deadline(insert.store)(queue.ledger, [item])
+            slow_loops.note_submit(queue.store, item.name, started_at)
         on_stored(stored[0])
         if queue.immediate:
             queue.immediate.run(stored)
@@ -183,7 +181,7 @@ def _with_unique_key(item: Item, key: str) -> Item:
     """
     meant_for_others = ("unique_for", "idempotency_ttl", "on_conflict")
     kept: Any = {name: it for name, it in item.options.items() if name not in meant_for_others}
-    own = SubmitOptions(unique=key, idempotency_scope=ON_COMMIT_SCOPE)
+    own = SubmitOptions(unique=key, idempotency_scope=unique.ON_COMMIT_SCOPE)
     return evolve(item, options=resolve.merged(kept, own))
 
 

@@ -25,7 +25,7 @@ from buquet.client.query.inspector import Inspector
 from buquet.client.query.selection import Filters, MoreFilters, Selection, StatusName
 from buquet.client.query.stats import Stats
 from buquet.client.schedules import Schedules
-from buquet.client.submit import insert
+from buquet.client.submit import insert, slow_loops
 from buquet.client.submit.build import Item
 from buquet.client.submit.coalesce import Coalescer
 from buquet.core import keys
@@ -44,6 +44,7 @@ from buquet.ledger.control import pause_duration, pause_names
 from buquet.ledger.ledger import Ledger
 from buquet.store import Store, open_store
 from buquet.store.base import with_defaults
+from buquet.store.location import is_bucket
 from buquet.store.patience import new_operation, with_shared_deadline
 
 logger = logging.getLogger(__name__)
@@ -102,6 +103,7 @@ class Queue:
         """Recurring tasks."""
         self.opener: partial[Queue] | None = None
         """The call of `connect` that made the queue, for a child process to repeat."""
+        self._is_bucket = is_bucket(store)  # so that submits to SQLite need not be timed
         self._coalescer = Coalescer(self.ledger)
         self._batching: set[object] = {self} if coalesce else set()
         """A token for each reason to coalesce submits: the option, and open `batching` blocks."""
@@ -169,11 +171,14 @@ class Queue:
                 item = self.intake.item(
                     task_type, input, self.intake.options(task_type, input, options)
                 )
+                started_at = self.store.clock.monotonic() if self._is_bucket else None
                 # In immediate mode each thread runs its own batches.
                 if self._batching and not (item.is_unique or item.needs or self.immediate):
                     submission.tasks = [self._coalescer.store(item)]
                 else:
                     submission.tasks = new_operation().run(insert.store, self.ledger, [item])
+                if started_at is not None:
+                    slow_loops.note_submit(self.store, item.name, started_at)
             self._run_immediately(submission.tasks)
         return self._with_results(submission.tasks)[0]
 

@@ -28,12 +28,13 @@ from weakref import ReferenceType, WeakKeyDictionary, WeakSet, ref
 
 import click
 from attrs import evolve
-from flask import Flask, current_app, has_app_context
+from flask import Flask, current_app, has_app_context, request_started
 from flask.cli import ScriptInfo, with_appcontext
 
 from buquet.client.intake import NewTask
 from buquet.client.queue import Queue, connect
 from buquet.client.registry import Registry
+from buquet.client.submit import slow_loops
 from buquet.concurrency.fork import renew_lock_after_fork
 from buquet.errors import ConfigurationError
 from buquet.events.hooks import as_worker_thread, has_caller
@@ -147,6 +148,7 @@ class Buquet(Registry):
         self._app_queues[app] = _AppQueueCache(app, sessions)
         app.extensions["buquet"] = self
         app.cli.add_command(_command)
+        request_started.connect(slow_loops.end_loop, app)
         if _has_sqlalchemy():  # now, since its listeners can't be added while other threads commit
             import buquet.contrib.sqlalchemy_sessions  # noqa: F401, PLC0415
         self._queue_of(app)

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections import deque
 from contextlib import ExitStack
 from typing import Any
 
@@ -19,8 +18,9 @@ from sqlalchemy import event
 from sqlalchemy.engine import Connection
 from sqlalchemy.orm import Session, SessionTransaction, scoped_session
 
-from buquet.client.capture import Captured, capture, logging_refusals, require_prepared, store
+from buquet.client.capture import capture, require_prepared, store
 from buquet.client.intake import NewTask
+from buquet.client.on_commit import DirectCall, describe_unstored, is_remote, names_of, store_calls
 from buquet.client.queue import Queue
 from buquet.errors import StoreError, StoreUnavailable, SubmitUnclear
 
@@ -39,7 +39,7 @@ this_thread = threading.local()
 class _Transaction:
     """The state of a session's transaction or savepoint."""
 
-    calls: list[tuple[Queue, Captured]] = field(factory=list)
+    calls: list[DirectCall] = field(factory=list)
     connections: list[Connection] = field(factory=list)
     sessions_to_close: list[Session] = field(factory=list)
     has_flushed: bool = False
@@ -56,7 +56,8 @@ def submit_on_commit(
     The call is checked and copied now. It is dropped if the transaction, or the savepoint in which
     it is made, is rolled back, or if the session is closed first. Its delay and deadline count from
     the commit. A task that is refused then, as when its dependency was rolled back, is logged. If
-    the store fails, `commit` raises a `StoreError`, with its data saved.
+    the store fails, `commit` raises a `StoreError`, with its data saved. On a bucket, a commit with
+    more than eight calls stores them in parallel.
 
     Only the session's commit counts, even if its connection has an outer transaction that may
     still roll back. On SQLite, savepoints need the set-up that SQLAlchemy describes in
@@ -87,7 +88,7 @@ def submit_on_commit(
     if not own.in_transaction() and getattr(own, "autocommit", False):  # nothing will be committed
         store(queue, call.item)
     else:
-        _state_of(own, _innermost(own) or own.begin()).calls.append((queue, call))
+        _state_of(own, _innermost(own) or own.begin()).calls.append(DirectCall(queue, call, logger))
         outermost = transaction_of(own)
         if not outermost.had_changes:
             outermost.had_changes = bool(own.new or own.dirty or own.deleted)
@@ -131,7 +132,7 @@ def _drop_calls_of_failed_transaction(session: Session) -> None:
         logger.warning(
             "A statement has failed, so PostgreSQL rolls this transaction back instead of "
             "committing it. These tasks were not submitted: %s.",
-            ", ".join(call.name for _, call in state.calls),
+            names_of(state.calls),
         )
         state.calls.clear()
 
@@ -157,7 +158,7 @@ def _submit_or_drop(session: Session, transaction: SessionTransaction) -> None:
     for spared in state.sessions_to_close:
         spared.close()
     if state.is_committed and transaction.parent is None:
-        _store_all(deque(state.calls))
+        _store_all(state.calls)
     elif state.is_committed:
         _state_of(session, _innermost(session)).calls += state.calls
     elif state.calls and transaction.parent is None:
@@ -170,30 +171,18 @@ def _warn_if_dropped_without_rows(state: _Transaction) -> None:
         logger.warning(
             "These tasks were not submitted, since their transaction ended without a commit: %s. "
             "Unless you meant to roll back, call submit_on_commit before the commit.",
-            ", ".join(call.name for _, call in state.calls),
+            names_of(state.calls),
         )
 
 
-def _store_all(calls: deque[tuple[Queue, Captured]]) -> None:
+def _store_all(calls: list[DirectCall]) -> None:
     with ExitStack() as stack:
         # In eager mode, the error of one task must not keep the others from being stored.
-        for immediate in filter(None, dict.fromkeys(queue.immediate for queue, _ in calls)):
+        for immediate in filter(None, dict.fromkeys(call.queue.immediate for call in calls)):
             stack.enter_context(immediate.deferring_runs())
         try:
-            while calls:
-                queue, call = calls[0]
-                with logging_refusals(call, logger):
-                    store(queue, call.item)
-                calls.popleft()
+            store_calls(calls, sum(map(is_remote, calls)))
         except (StoreError, SubmitUnclear) as error:
-            raise _unsubmitted_error([call.name for _, call in calls], error) from error
-
-
-def _unsubmitted_error(names: list[str], error: StoreError | SubmitUnclear) -> StoreError:
-    caveat = ", except perhaps the first" if isinstance(error, SubmitUnclear) else ""
-    may_pass = isinstance(error, SubmitUnclear | StoreUnavailable)
-    kind = StoreUnavailable if may_pass else StoreError
-    return kind(
-        "The transaction is committed and its data is saved, but these tasks were not "
-        f"submitted{caveat}: {', '.join(names)}. Submit them again. {error}"
-    )
+            may_pass = isinstance(error, SubmitUnclear | StoreUnavailable)
+            kind = StoreUnavailable if may_pass else StoreError
+            raise kind(f"{describe_unstored(calls)} {error}") from error

@@ -144,6 +144,11 @@ def url_of(store: Store) -> str:
     return f"s3://{getattr(store, 'bucket', '')}/{getattr(store, 'prefix', '')}".rstrip("/")
 
 
+def is_bucket(store: Store) -> bool:
+    """Return whether a store is known to be a bucket, so that each request takes a round trip."""
+    return hasattr(store, "bucket")
+
+
 def require_separate(source: Store, target: Store) -> None:
     """Raise `ConfigurationError` if the target of a copy is its source, or lies inside it."""
     ours = getattr(source, "path", None)
@@ -152,7 +157,7 @@ def require_separate(source: Store, target: Store) -> None:
     if ours and theirs:
         with suppress(OSError):  # one of them does not exist
             is_inside = Path(ours).samefile(theirs)
-    elif hasattr(source, "bucket") and f"{url_of(target)}/".startswith(f"{url_of(source)}/"):
+    elif is_bucket(source) and f"{url_of(target)}/".startswith(f"{url_of(source)}/"):
         ours, theirs = (cast(Any, each).client.meta.endpoint_url for each in (source, target))
         is_inside = ours == theirs  # another provider may have a bucket of the same name
     if is_inside:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 
 from scripts.bench import (
+    commit,
     fleet,
     isolation,
     limits,
@@ -31,6 +32,7 @@ GROUPS: dict[str, Measure] = {
     "site": site.measure,
     "urgent": urgent.measure,
     "s3": s3.measure,
+    "commit": commit.measure,
     "scale": scale.measure,
     "process": process.measure,
     "isolation": isolation.measure,
@@ -38,4 +40,4 @@ GROUPS: dict[str, Measure] = {
     "workflows": workflows.measure,
     "mechanisms": mechanisms.measure,
 }
-ON_SEAWEEDFS = {"fleet", "prompt", "s3", "limits"}
+ON_SEAWEEDFS = {"fleet", "prompt", "s3", "commit", "limits"}

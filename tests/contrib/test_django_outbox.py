@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from datetime import timedelta
 from itertools import count
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 from botocore.httpsession import URLLib3Session
@@ -24,7 +24,7 @@ from django.test import TestCase, override_settings
 
 from buquet import RetryPolicy, StoreUnavailable, UnknownDependency, Worker
 from buquet.contrib.django import compat, get_queue, on_commit, submit_on_commit
-from buquet.contrib.django.outbox import backlog, table, threads
+from buquet.contrib.django.outbox import backlog, commit, table, threads
 from buquet.contrib.django.outbox.relay import MAX_RECEIPTS_PER_BATCH, Relay
 from buquet.contrib.django.worker import make_worker
 from buquet.contrib.otel import instrument
@@ -97,7 +97,7 @@ class Site:
 
 @pytest.fixture
 def site(database, tmp_path, monkeypatch):
-    monkeypatch.setattr(on_commit, "MAX_SUBMIT_WAIT_SECONDS", 60)  # a busy machine is no outage
+    monkeypatch.setattr(commit, "MAX_SUBMIT_WAIT_SECONDS", 60)  # a busy machine is no outage
     site = Site(database, tmp_path)
     with (
         outbox_installed(["default", "other", database]),
@@ -108,8 +108,9 @@ def site(database, tmp_path, monkeypatch):
 
 @contextmanager
 def store_down(alias="default"):
-    with patch.object(get_queue(alias).store, "get", side_effect=StoreUnavailable("down")) as get:
-        yield get
+    fail = Mock(side_effect=StoreUnavailable("down"))
+    with patch.multiple(get_queue(alias).store, get=fail, commit=fail):
+        yield fail
 
 
 def inputs():
@@ -321,7 +322,7 @@ def test_in_a_test_case_only_captured_callbacks_submit(site, immediate):
 
 @pytest.mark.parametrize("how", ["orm", "sql"])
 def test_eager_retries_in_a_test_case_end_with_the_error_of_the_database(site, how, monkeypatch):
-    monkeypatch.setattr(on_commit, "_transaction_by_connection", {})  # this one is never committed
+    monkeypatch.setattr(commit, "_transaction_by_connection", {})  # this one is never committed
     connection, attempts = connections[site.database], []
 
     def duplicate(_):
@@ -357,10 +358,10 @@ def test_a_transaction_waits_once_for_a_store_that_is_down(site, hangs, monkeypa
         endpoint = f"http://127.0.0.1:{server.getsockname()[1]}"
         with (
             backends(default={"url": "s3://bucket", "endpoint_url": endpoint, "give_up_after": 1}),
-            patch.object(on_commit, "MAX_SUBMIT_WAIT_SECONDS", 0.1),
+            patch.object(commit, "MAX_SUBMIT_WAIT_SECONDS", 0.1),
             # A rollback leaves its allowance.
-            patch.object(on_commit, "_transaction_by_connection", {}),
-            patch.object(on_commit, "wait", wraps=on_commit.wait) as wait,
+            patch.object(commit, "_transaction_by_connection", {}),
+            patch.object(commit, "wait", wraps=commit.wait) as wait,
         ):
             with site.atomic():
                 for number in range(20):
@@ -369,7 +370,8 @@ def test_a_transaction_waits_once_for_a_store_that_is_down(site, hangs, monkeypa
                 if thread.name == "buquet-submit":
                     thread.join()
 
-    assert [each.args[1] for each in wait.call_args_list] == [0.1]
+    [only_wait] = wait.call_args_list
+    assert only_wait.args[1] <= 0.1
     [warning] = logged(caplog, "WARNING")
     assert "over 0.1 seconds" in warning
     site.submit(20)
@@ -379,7 +381,7 @@ def test_a_transaction_waits_once_for_a_store_that_is_down(site, hangs, monkeypa
 
 
 def test_a_slow_store_has_one_deadline_for_all_tasks(site, clock, monkeypatch):
-    monkeypatch.setattr(on_commit, "_clock", clock)
+    monkeypatch.setattr(commit, "_clock", clock)
     get_queue().ledger.observers.append(lambda _: clock.advance(seconds=35))
     with site.atomic():
         for number in range(5):
@@ -460,7 +462,7 @@ def test_commands_relay_the_rows_of_their_queue(site, relay):
 
 def test_a_running_worker_relays(site, monkeypatch):
     monkeypatch.setattr(backlog, "POLL_SECONDS", 0.02)
-    monkeypatch.setattr(on_commit, "MAX_SUBMIT_WAIT_SECONDS", 0)
+    monkeypatch.setattr(commit, "MAX_SUBMIT_WAIT_SECONDS", 0)
     worker = make_worker()
     thread = threading.Thread(target=worker.run)
     thread.start()
@@ -519,7 +521,7 @@ def test_a_database_that_hangs_holds_up_no_other(site, monkeypatch, caplog):
         wait_until(lambda: sweep() or inputs() == [1, 2])
         assert "database 'hangs': It did not answer" in caplog.text
         assert "Could not read database 'hangs'" in command("buquet", "doctor")
-        monkeypatch.setattr(on_commit, "MAX_SUBMIT_WAIT_SECONDS", 0)
+        monkeypatch.setattr(commit, "MAX_SUBMIT_WAIT_SECONDS", 0)
         with backlog.Backlog(get_queue()).relaying():
             site.submit(3)
             wait_until(lambda: inputs() == [1, 2, 3])

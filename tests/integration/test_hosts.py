@@ -138,6 +138,12 @@ class Server:
 
         return is_answered
 
+    def get(self, path):
+        with closing(HTTPConnection("127.0.0.1", self._port, timeout=60)) as connection:
+            connection.request("GET", path)
+            response = connection.getresponse()
+            return response.status, response.read().decode()
+
     def _serving(self):
         return [each.pid for each in self._processes() if each.pid in self._answerers]
 
@@ -243,6 +249,29 @@ def test_each_answered_submit_ends_once(name, store, request, tmp_path):
     # There may be more tasks, since an import may be cut short after its submit.
     assert {each: statuses.get(each, "lost") for each in wanted} == wanted
     assert sorted(ran) == sorted(each for each in statuses if statuses[each] == "completed")
+
+
+@pytest.mark.parametrize(
+    ("name", "rows"),
+    [("gunicorn-sync", 400), ("gunicorn-gevent", 40), ("uwsgi-master", 40)],
+)
+def test_a_view_submits_many_tasks_on_commit(name, rows, seaweed, tmp_path):
+    if name.startswith("uwsgi"):
+        require_uwsgi()
+    folder = shutil.copytree(Path(__file__).with_name("shop"), tmp_path / "shop")
+    (folder / "imports").mkdir()
+    url = seaweed.url()
+    env = os.environ | seaweed.env | LIBRARIES | {"BUQUET_URL": url, "HOME": str(tmp_path)}
+
+    with closing(Server(HOSTS[name], "django", folder, env)) as server:
+        server.start()
+        server.wave()
+        status, body = server.get(f"/import/{rows}")
+
+    assert status == 200
+    with connect(url, endpoint_url=seaweed.endpoint) as queue:
+        inputs = [queue.get(task_id).input for task_id in body.split()]
+    assert inputs == [{"key": str(row)} for row in range(rows)]
 
 
 WITH_WORKER = {

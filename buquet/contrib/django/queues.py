@@ -15,10 +15,11 @@ from weakref import WeakKeyDictionary
 
 from django.conf import settings
 from django.core import mail
-from django.core.signals import setting_changed
+from django.core.signals import request_started, setting_changed
 from django.dispatch import Signal
 
 from buquet.client.queue import Queue, connect
+from buquet.client.submit import slow_loops
 from buquet.concurrency.fork import renew_lock_after_fork
 from buquet.errors import ConfigurationError
 from buquet.handlers.handler import Handler
@@ -246,3 +247,4 @@ def _reset_queues(*, setting: str, enter: bool = False, **_: Any) -> None:
 
 
 setting_changed.connect(_reset_queues)
+request_started.connect(slow_loops.end_loop)

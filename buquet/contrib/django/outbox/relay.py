@@ -21,7 +21,6 @@ from attrs import frozen
 from django.db import Error as DatabaseError
 from django.utils import timezone
 
-from buquet.client.capture import ON_COMMIT_SCOPE
 from buquet.client.submit import insert, unique
 from buquet.client.submit.build import Item
 from buquet.contrib.django.outbox import table, threads
@@ -71,7 +70,7 @@ class Relay:
         Raises:
             Exception: if the store or the database is down: see `is_outage`.
         """
-        return self._start_submit(row, raises=raises)()
+        return self.start_submit(row, raises=raises)()
 
     def submit_together(self, rows: Sequence[Any]) -> Iterator[Any]:
         """Submit outbox rows with different unique keys, and yield those whose tasks are stored.
@@ -80,7 +79,7 @@ class Relay:
             Exception: as `submit` does, once the other rows are dealt with.
         """
         outages = []
-        for row, finish in [(row, self._start_submit(row)) for row in rows]:
+        for row, finish in [(row, self.start_submit(row)) for row in rows]:
             try:
                 if finish():
                     yield row
@@ -89,8 +88,11 @@ class Relay:
         if outages:
             raise outages[0]
 
-    def _start_submit(self, row: Any, *, raises: bool = False) -> Submit:
-        """Start the submit of a row, and return the function that finishes it."""
+    def start_submit(self, row: Any, *, raises: bool = False, facts: Facts | None = None) -> Submit:
+        """Start the submit of a row, and return the function that finishes it.
+
+        `facts` has the time of the submit, if the caller has read it.
+        """
         try:
             queue = get_queue(row.backend)
             item, receipt = table.read(row, queue.intake)
@@ -98,7 +100,7 @@ class Relay:
             delivery = AtMostOnceSubmit(queue.ledger, item, receipt)
         except Exception as error:  # noqa: BLE001 -- an import or a schema may raise anything
             return partial(self._record_or_raise_error, row, error, raises=raises)
-        first = self.start(delivery.submit)
+        first = self.start(partial(delivery.submit, facts))
 
         def finish() -> Task | None:
             try:
@@ -166,7 +168,7 @@ class Relay:
 
         A later retry would bring back an older input.
         """
-        if key.scope == ON_COMMIT_SCOPE:
+        if key.scope == unique.ON_COMMIT_SCOPE:
             return
         rows = table.rows(self.database)
         passed = rows.filter(backend=row.backend, batch_id=row.batch_id, pk__lt=row.pk)
@@ -220,7 +222,7 @@ class AtMostOnceSubmit:
         self._newest_seen = ""
 
     @with_shared_deadline
-    def submit(self) -> Task | None:
+    def submit(self, facts: Facts | None = None) -> Task | None:
         """Store the task unless it has been stored before, and return it.
 
         Return None if it is unknown whether the task was stored: a batch keeps only its latest
@@ -229,11 +231,12 @@ class AtMostOnceSubmit:
         out the receipt of an existing row.
         """
         try:
-            return insert.store(self._ledger, [self._item], guard=self._with_receipt)[0]
+            [task] = insert.store(self._ledger, [self._item], guard=self._with_receipt, facts=facts)
         except _AlreadyStored as found:
             return self._ledger.fill(found.args[0].tasks[-1])
         except _UnknownIfAlreadyStored:
             return None
+        return task
 
     def _with_receipt(self, edit: Edit) -> Edit:
         """Wrap a batch edit so that it adds the outbox row's receipt, a token, to the batch.

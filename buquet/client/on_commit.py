@@ -1,0 +1,193 @@
+"""Stores the calls of `submit_on_commit` once their transaction is committed.
+
+Django, its outbox and SQLAlchemy all use `store_calls`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import Future
+from contextlib import ExitStack, contextmanager, suppress
+from datetime import timedelta
+from functools import partial
+from itertools import islice
+from logging import Logger
+from typing import Protocol
+
+from attrs import define, evolve
+
+from buquet.client.capture import Captured, logging_refusals, store
+from buquet.client.queue import Queue
+from buquet.client.submit import insert, unique
+from buquet.client.submit.build import Item
+from buquet.concurrency.shield import shielded
+from buquet.concurrency.threads import call_in_thread
+from buquet.core import id_runs
+from buquet.core.model import Task
+from buquet.core.transitions import Facts
+from buquet.errors import SubmitUnclear
+from buquet.store.location import is_bucket
+from buquet.store.patience import new_operation
+
+MAX_CALLS_IN_ORDER = 8
+"""A commit with up to this many calls to buckets stores them one by one. A site whose worker has
+one thread may rely on their order."""
+
+MAX_CALLS_UNDER_WAY = 16
+"""How many calls of a larger commit are stored at a time."""
+
+Finish = Callable[[], None]
+"""Waits until a call is stored, and does the rest of its work in the caller's thread."""
+
+
+class Call(Protocol):
+    """A call that waits for a commit: in memory, or as a row of the outbox."""
+
+    queue: Queue
+
+    @property
+    def batch_ids(self) -> frozenset[str]:
+        """The batches that storing the call writes."""
+
+    def store(self) -> None:
+        """Store the call, and wait for that."""
+
+    def start(self, read_facts: Callable[[], Facts]) -> Finish:
+        """Read the time of the submit with `read_facts`, then store the call in another thread."""
+
+
+def batch_ids_of(item: Item) -> frozenset[str]:
+    """Return the batches that storing a captured item writes: its own and its dependencies'."""
+    return frozenset({unique.key_of(item).batch_id, *id_runs.by_batch(item.needs)})
+
+
+def is_remote(call: Call) -> bool:
+    """Return whether a call goes to a bucket, for a worker to run."""
+    return is_bucket(call.queue.store) and not call.queue.immediate
+
+
+def store_calls(calls: Sequence[Call], remote_count: int) -> None:
+    """Store calls of one commit. After an error, start no more.
+
+    `remote_count` says how many calls of the whole commit go to buckets.
+    """
+    is_parallel = remote_count > MAX_CALLS_IN_ORDER and len(calls) > 1
+    parallel_calls = []
+    for call in calls:
+        if is_parallel and is_remote(call):
+            parallel_calls.append(call)
+        else:
+            call.store()
+    with ExitStack() as stack:
+        for queue in {call.queue for call in parallel_calls}:
+            stack.enter_context(queue.hooks.running_pending_on_exit())
+        _store_in_parallel(parallel_calls)
+
+
+def _store_in_parallel(calls: Sequence[Call]) -> None:
+    upcoming = iter(calls)
+    unstarted_count = len(calls)
+    window: dict[Call, frozenset[str]] = {}  # the first unfinished calls, with their batches
+    under_way: dict[Call, Finish] = {}
+    try:
+        while unstarted_count or under_way:
+            for call in islice(upcoming, MAX_CALLS_UNDER_WAY - len(window)):
+                window[call] = call.batch_ids
+            for call in _unblocked_calls(window):
+                if call not in under_way:
+                    unstarted_count -= 1
+                    under_way[call] = call.start(partial(_read_facts, call.queue, unstarted_count))
+            oldest = next(iter(under_way))
+            del window[oldest]
+            under_way.pop(oldest)()
+    except Exception:
+        for finish in under_way.values():  # or nobody could say whether these calls are stored
+            with suppress(Exception):
+                finish()
+        raise
+
+
+def _unblocked_calls(window: dict[Call, frozenset[str]]) -> Iterator[Call]:
+    """Yield the calls that share no batch with an earlier call.
+
+    So calls with one key stay in order, a call waits for its dependencies, and the dependents of
+    one task don't race to mark it.
+    """
+    earlier_batch_ids: set[str] = set()
+    for call, batch_ids in window.items():
+        if earlier_batch_ids.isdisjoint(batch_ids):
+            yield call
+        earlier_batch_ids |= batch_ids
+
+
+def _read_facts(queue: Queue, later_call_count: int) -> Facts:
+    """Return the facts for a call's write, with a time before that of all later calls.
+
+    The store's clock stands still while its estimate is corrected, and equal due times would run in
+    random order. So a call is backdated by a microsecond for each later call.
+    """
+    facts = queue.ledger.facts()
+    return evolve(facts, now=facts.now - timedelta(microseconds=later_call_count))
+
+
+@define(eq=False)
+class DirectCall:
+    """A call that only this process knows, so that it is lost unless it is stored now."""
+
+    queue: Queue
+    captured: Captured
+    logger: Logger
+    on_stored: Callable[[Task], None] = lambda _: None
+    is_done: bool = False
+    """Whether the call is stored, or its refusal is logged."""
+    unclear_ids: tuple[str, ...] = ()
+    """The id of its task, if it is unclear whether that is stored."""
+
+    @property
+    def batch_ids(self) -> frozenset[str]:
+        """The batches that storing the call writes."""
+        return batch_ids_of(self.captured.item)
+
+    def store(self) -> None:
+        """Store the call in this thread."""
+        with self._recording_outcome():
+            store(self.queue, self.captured.item, self.on_stored)
+
+    def start(self, read_facts: Callable[[], Facts]) -> Finish:
+        """Start to store the call in another thread."""
+        write = partial(insert.store, self.queue.ledger, [self.captured.item], facts=read_facts())
+        with shielded():
+            stored: Future[list[Task]] = call_in_thread(new_operation().run, write, name="submit")
+
+        def finish() -> None:
+            with self._recording_outcome():
+                with shielded():
+                    [task] = stored.result()
+                self.on_stored(task)
+
+        return finish
+
+    @contextmanager
+    def _recording_outcome(self) -> Iterator[None]:
+        try:
+            with logging_refusals(self.captured, self.logger):
+                yield
+        except SubmitUnclear as error:
+            self.unclear_ids = error.task_ids
+            raise
+        self.is_done = True
+
+
+def describe_unstored(calls: Sequence[DirectCall]) -> str:
+    """Return a message that names the calls that a failed store has left unstored or unclear."""
+    sentences = ["The transaction is committed and its data is saved."]
+    if lost := [call for call in calls if not (call.is_done or call.unclear_ids)]:
+        sentences.append(f"These tasks were not submitted: {names_of(lost)}. Submit them again.")
+    if unclear := [call for call in calls if call.unclear_ids]:
+        sentences.append(f"These tasks may or may not be stored: {names_of(unclear)}.")
+    return " ".join(sentences)
+
+
+def names_of(calls: Iterable[DirectCall]) -> str:
+    """Return the ids and names of the calls' tasks, for a message."""
+    return ", ".join(call.captured.name for call in calls)

@@ -1,0 +1,83 @@
+"""Large commits of Django and SQLAlchemy, on SeaweedFS at twice the usual distance."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+
+import django
+from django.conf import settings as django_settings
+from django.core.management import call_command
+from django.db import transaction
+from django.test import modify_settings
+from sqlalchemy.orm import Session
+
+from buquet.contrib import django as on_django
+from buquet.contrib import sqlalchemy as on_sqlalchemy
+from buquet.contrib.django.outbox import table
+from scripts.bench.figures import Figure, at_least, at_most
+from scripts.bench.s3_site import Site, site, spent_on
+from scripts.bench.settings import Settings, folder
+
+CALLS = 100
+PLAIN_SUBMITS = 20
+
+
+def measure(settings: Settings) -> Iterator[Figure]:
+    """Compare commits with plain submits, in turns. Then count what the outbox stores in time."""
+    with site(2 * settings.latency_ms) as place, folder() as home:
+        _set_up_django(place, home)
+        _submit_one_by_one()  # loads boto3
+        for name, commit in (("Django", _commit_in_django), ("SQLAlchemy", _commit_in_sqlalchemy)):
+            submits, commits = [], []
+            for _ in range(settings.runs):
+                submits.append(spent_on(place, _submit_one_by_one).seconds / PLAIN_SUBMITS)
+                commits.append(spent_on(place, partial(commit, CALLS)).seconds)
+            what = f"{name}: a commit with {CALLS} calls"
+            multiples = tuple(whole / one for whole, one in zip(commits, submits, strict=True))
+            yield Figure(what=what, unit="s", runs=tuple(commits))
+            yield Figure(what=f"{what} / a plain submit", unit="x", runs=multiples, aim=at_most(20))
+        with modify_settings(INSTALLED_APPS={"append": table.APP_MODULE}):
+            call_command("migrate", table.TABLE_NAME, verbosity=0)
+            for calls, aim in ((40, at_least(40)), (400, None)):
+                runs = tuple(_stored_through_outbox(calls) for _ in range(settings.runs))
+                what = f"of {calls} calls with the outbox, stored when the commit returns"
+                yield Figure(what=what, unit="tasks", runs=runs, aim=aim)
+
+
+def _set_up_django(place: Site, home: Path) -> None:
+    backend = {
+        "BACKEND": "buquet.contrib.django.backend.BuquetBackend",
+        "OPTIONS": {"url": place.server.url(), "endpoint_url": place.server.endpoint},
+    }
+    django_settings.configure(
+        INSTALLED_APPS=["buquet.contrib.django"],
+        DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": home / "site.db"}},
+        TASKS={"default": backend},
+    )
+    django.setup()
+
+
+def _submit_one_by_one() -> None:
+    for number in range(PLAIN_SUBMITS):
+        on_django.get_queue().submit("job", number)
+
+
+def _commit_in_django(calls: int) -> None:
+    with transaction.atomic():
+        for number in range(calls):
+            on_django.submit_on_commit(("job", number))
+
+
+def _commit_in_sqlalchemy(calls: int) -> None:
+    queue = on_django.get_queue()
+    with Session() as session, session.begin():
+        for number in range(calls):
+            on_sqlalchemy.submit_on_commit(("job", number), session=session, queue=queue)
+
+
+def _stored_through_outbox(calls: int) -> int:
+    _commit_in_django(calls)
+    left: int = table.rows("default").delete()[0]
+    return calls - left

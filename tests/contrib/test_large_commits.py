@@ -1,0 +1,448 @@
+"""Commits with many calls on a bucket: in Django, through its outbox, and in SQLAlchemy."""
+
+import json
+import logging
+import random
+import threading
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from itertools import count
+from types import SimpleNamespace
+from unittest.mock import patch
+
+import pytest
+from django.db import transaction
+from django.test import TestCase, override_settings
+from sqlalchemy.orm import Session
+
+from buquet import (
+    Queue,
+    StoreAccessDenied,
+    StoreError,
+    StoreUnavailable,
+    SubmitUnclear,
+    UniqueConflict,
+    UnknownDependency,
+    connect,
+)
+from buquet.client.on_commit import MAX_CALLS_IN_ORDER, MAX_CALLS_UNDER_WAY
+from buquet.contrib import sqlalchemy
+from buquet.contrib.django import callbacks, compat, get_queue, queues, submit_on_commit
+from buquet.contrib.django.outbox import backlog, commit, table
+from buquet.errors import StoreUnclear
+from buquet.store import MemoryStore
+from tests.contrib.django_site.outbox import outbox_installed
+from tests.contrib.django_site.settings import BACKEND
+from tests.contrib.django_site.shop.tasks import add, thumbnail
+from tests.support.bucket import BucketView
+
+ALIASES = ("default", "far")
+
+
+def only(*ways):
+    return pytest.mark.parametrize("site", ways, indirect=True)
+
+
+class WatchedBucket(BucketView):
+    """Notes how many commits are under way at once, and lets a test step in before each."""
+
+    def __init__(self, name, clock):
+        super().__init__(MemoryStore(clock=clock))
+        self.bucket = name
+        self.before_commit = lambda _: None
+        self.most_under_way = 0
+        self._under_way = set()
+
+    def commit(self, change):
+        self._under_way.add(change)
+        try:
+            self.most_under_way = max(self.most_under_way, len(self._under_way))
+            self.before_commit(change)
+            return super().commit(change)
+        finally:
+            self._under_way.remove(change)
+
+    def hold_until_under_way(self, wanted):
+        """Let no commit end until so many have begun."""
+        numbers, barrier = count(), threading.Barrier(wanted, timeout=20)
+        self.before_commit = lambda _: next(numbers) < wanted and barrier.wait()
+
+
+class Rollback(Exception):
+    pass
+
+
+class DjangoSite:
+    atomic = staticmethod(transaction.atomic)
+
+    def submit(self, number, alias="default", **options):
+        return submit_on_commit(add.using(backend=alias, **options).prepare(number, 0))
+
+
+class SqlAlchemySite:
+    def __init__(self):
+        self.session = Session()
+
+    def atomic(self):
+        return self.session.begin(nested=self.session.in_transaction())
+
+    def submit(self, number, alias="default", **options):
+        call = add.using(backend=alias, **options).prepare(number, 0)
+        return sqlalchemy.submit_on_commit(call, session=self.session, queue=get_queue(alias))
+
+
+@contextmanager
+def new_buckets(clock, **options):
+    def connect_to_bucket(bucket):
+        return Queue(WatchedBucket(bucket, clock), doorbell=False, **options)
+
+    tasks = {alias: {"BACKEND": BACKEND, "OPTIONS": {"bucket": alias}} for alias in ALIASES}
+    with patch.object(queues, "connect", connect_to_bucket), override_settings(TASKS=tasks):
+        yield
+
+
+@pytest.fixture(params=["django", "outbox", "sqlalchemy"])
+def site(request, clock, monkeypatch):
+    monkeypatch.setattr(commit, "MAX_SUBMIT_WAIT_SECONDS", 60)  # a busy machine is no outage
+    monkeypatch.setattr(commit, "_transaction_by_connection", {})
+    with ExitStack() as stack:
+        if request.param == "outbox":
+            stack.enter_context(outbox_installed())
+        stack.enter_context(new_buckets(clock))
+        yield SqlAlchemySite() if request.param == "sqlalchemy" else DjangoSite()
+
+
+def number_of(task):
+    return task.input["args"][0]
+
+
+def stored_numbers():
+    return sorted(map(number_of, get_queue().list()))
+
+
+def commit_calls(site, calls):
+    with site.atomic():
+        return [site.submit(number) for number in range(calls)]
+
+
+# --- in parallel
+
+
+@pytest.mark.parametrize("calls", [MAX_CALLS_IN_ORDER + 1, 100])
+def test_a_large_commit_is_stored_in_parallel_with_due_times_in_order(site, calls):
+    queue, width = get_queue(), min(calls, MAX_CALLS_UNDER_WAY)
+    queue.store.hold_until_under_way(width)
+
+    ids = commit_calls(site, calls)
+
+    assert queue.store.most_under_way == width
+    assert [number_of(queue.get(task_id)) for task_id in ids] == list(range(calls))
+    due_times = [queue.get(task_id).available_at for task_id in ids]
+    assert due_times == sorted(set(due_times))
+    assert due_times[-1] <= queue.now()
+
+
+@pytest.mark.parametrize("calls_in_savepoint", [1, 5])
+def test_calls_in_separate_savepoints_are_stored_in_parallel(site, calls_in_savepoint):
+    get_queue().store.hold_until_under_way(MAX_CALLS_UNDER_WAY)
+
+    with site.atomic():
+        for _ in range(20):
+            commit_calls(site, calls_in_savepoint)
+
+    assert len(stored_numbers()) == 20 * calls_in_savepoint
+
+
+@only("django", "outbox")
+def test_both_decorators_are_stored_together(site):
+    get_queue().store.hold_until_under_way(10)
+
+    with site.atomic():
+        for number in range(5):
+            site.submit(number)
+            submit_on_commit(thumbnail.prepare(number))
+
+    assert len(list(get_queue().list())) == 10
+
+
+def test_a_call_that_waits_for_its_dependency_holds_up_no_other(site):
+    get_queue().store.hold_until_under_way(MAX_CALLS_UNDER_WAY // 2)
+
+    with site.atomic():
+        for number in range(0, 20, 2):
+            site.submit(number + 1, depends_on=site.submit(number))
+
+    assert stored_numbers() == list(range(20))
+
+
+@only("django", "sqlalchemy")
+@pytest.mark.parametrize("calls", [1, 20])
+def test_a_call_takes_two_requests(site, calls):
+    commit_calls(site, calls)
+
+    assert get_queue().store.requests == {"put": 2 * calls}
+
+
+@only("django", "outbox")
+def test_signals_and_hooks_run_in_the_callers_thread(site, clock):
+    enqueued, expired = [], []
+    get_queue().on_expired(lambda _: expired.append(threading.current_thread()))
+    for number in range(20):
+        site.submit(number, unique=True, ttl=1)
+    clock.advance(seconds=2)
+
+    def receive(task_result, **_):
+        enqueued.append((task_result.args[0], threading.current_thread()))
+
+    compat._SIGNALS["task_enqueued"][0].connect(receive)
+    with site.atomic():
+        for number in range(20):
+            site.submit(number, unique=True)
+
+    assert enqueued == [(number, threading.current_thread()) for number in range(20)]
+    assert expired == [threading.current_thread()] * 20
+
+
+# --- in order
+
+
+@pytest.fixture
+def parallel_calls():
+    """The calls that were handed over to be stored in parallel."""
+    calls = []
+    with patch("buquet.client.on_commit._store_in_parallel", calls.extend):
+        yield calls
+
+
+def test_rolled_back_calls_do_not_make_a_commit_large(site, parallel_calls):
+    with site.atomic():
+        for number in range(MAX_CALLS_IN_ORDER):
+            site.submit(number)
+            with suppress(Rollback), site.atomic():
+                commit_calls(site, 2)
+                raise Rollback
+
+    assert (parallel_calls, stored_numbers()) == ([], list(range(MAX_CALLS_IN_ORDER)))
+
+
+@pytest.mark.parametrize("url", ["memory:", "sqlite:///{}/queue.db"])
+def test_a_local_store_keeps_the_order(site, parallel_calls, url, tmp_path):
+    tasks = {"default": {"BACKEND": BACKEND, "OPTIONS": {"url": url.format(tmp_path)}}}
+    with patch.object(queues, "connect", connect), override_settings(TASKS=tasks):
+        commit_calls(site, 12)
+
+        assert (parallel_calls, stored_numbers()) == ([], list(range(12)))
+
+
+def test_immediate_mode_keeps_the_order(site, parallel_calls, clock):
+    with new_buckets(clock, immediate=True):
+        ids = commit_calls(site, 12)
+
+        assert [get_queue().get(task_id).output for task_id in ids] == list(range(12))
+    assert parallel_calls == []
+
+
+@only("django", "outbox")
+def test_a_captured_callback_stores_only_its_own_call(site):
+    with suppress(Rollback), site.atomic():
+        with TestCase.captureOnCommitCallbacks() as captured:
+            commit_calls(site, 12)
+        for number in (0, 5, 5):
+            captured[number]()
+        raise Rollback
+
+    assert (len(captured), stored_numbers()) == (12, [0, 5])
+
+
+@only("django", "outbox")
+@pytest.mark.parametrize("internals", [{}, {"savepoint_ids": [], "run_on_commit": [print]}])
+def test_without_djangos_internals_calls_are_stored_one_by_one(site, parallel_calls, internals):
+    connection = SimpleNamespace(in_atomic_block=False, **internals)
+    other = SimpleNamespace(get_connection=lambda _: connection, on_commit=transaction.on_commit)
+    with patch.object(callbacks, "transaction", other):
+        commit_calls(site, 12)
+
+    assert (parallel_calls, stored_numbers()) == ([], list(range(12)))
+
+
+# --- random transactions
+
+
+def random_block(chance, numbers, depth=0):
+    """Return the steps of a transaction or savepoint, and whether it is rolled back."""
+    steps = []
+    for _ in range(chance.randint(1, 5) if depth else chance.randint(8, 20)):
+        kind = chance.choices(["call", "savepoint", "callback"], [12, 3 * (depth < 3), 1])[0]
+        if kind == "savepoint":
+            steps.append((kind, random_block(chance, numbers, depth + 1)))
+        else:
+            steps.append((kind, random_call(chance, next(numbers))))
+    if depth < 2 and chance.random() < 0.5:  # no later call shows how this savepoint has ended
+        steps.append(("savepoint", random_block(chance, numbers, depth + 1)))
+    return steps, chance.random() < (0.35 if depth else 0.05)
+
+
+def random_call(chance, number):
+    options = {"number": number, "alias": chance.choices(ALIASES, [4, 1])[0]}
+    if chance.random() < 0.3:
+        options["unique"] = chance.choice("ab")
+        options["on_conflict"] = chance.choice(["raise", "return", "replace", "debounce"])
+    elif chance.random() < 0.3:
+        options["depends_on"] = number - chance.randint(1, 3)
+    return options
+
+
+def committed_steps(block):
+    steps, is_rolled_back = block
+    for kind, value in () if is_rolled_back else steps:
+        yield from committed_steps(value) if kind == "savepoint" else [(kind, value)]
+
+
+def snapshot():
+    """Return each stored task's queue, number and the numbers of its dependencies."""
+    found = set()
+    for alias in ALIASES:
+        tasks = {task.id: task for task in get_queue(alias).list()}
+        for task in tasks.values():
+            needed = tuple(number_of(tasks[task_id]) for task_id in task.depends_on)
+            found.add((alias, number_of(task), needed))
+    return found
+
+
+def snapshots_of_plain_submits(block, ids):
+    """Submit the committed calls one by one. Yield a snapshot at each callback, and at the end."""
+    for kind, value in committed_steps(block):
+        if kind == "callback":
+            yield snapshot()
+            continue
+        options = value | {"depends_on": ids.get(value.get("depends_on"))}
+        number, alias = options.pop("number"), options.pop("alias")
+        with suppress(UniqueConflict, UnknownDependency):
+            result = add.using(backend=alias, **options).enqueue(number, 0)
+            ids[number] = ids[number] and result.id
+    yield snapshot()
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_a_commit_has_the_result_of_storing_one_by_one(site, clock, seed):
+    chance = random.Random(seed)
+    block = random_block(chance, count())
+    has_callbacks = isinstance(site, DjangoSite)
+    ids, seen = {}, []
+
+    def run(steps, is_rolled_back):
+        with suppress(Rollback), site.atomic():
+            for kind, value in steps:
+                if kind == "savepoint":
+                    run(*value)
+                elif kind == "call":
+                    needed = ids.get(value.get("depends_on"))
+                    ids[value["number"]] = site.submit(**value | {"depends_on": needed})
+                elif has_callbacks:
+                    transaction.on_commit(lambda: seen.append(snapshot()))
+            if is_rolled_back:
+                raise Rollback
+
+    def let_others_overtake(_):
+        threading.Event().wait(chance.random() / 500)
+
+    get_queue().store.before_commit = let_others_overtake
+    run(*block)
+    seen.append(snapshot())
+    for alias, number, _ in seen[-1]:
+        assert ids[number] is None or number_of(get_queue(alias).get(ids[number])) == number
+
+    with new_buckets(clock):
+        expected = list(snapshots_of_plain_submits(block, ids))
+    assert seen == (expected if has_callbacks else expected[-1:])
+
+
+# --- a store that fails midway
+
+
+def fail_from(first_number, make_error):
+    """Fail the commits of the calls from this number on, and return the keys of their batches."""
+    failed = set()
+
+    def fail(change):
+        if json.loads(change.body)["tasks"][0]["input"]["args"][0] >= first_number:
+            failed.add(change.key)
+            raise make_error("The store has failed.")
+
+    get_queue().store.before_commit = fail
+    return failed
+
+
+@only("django", "sqlalchemy")
+@pytest.mark.parametrize(
+    ("cause", "in_django", "in_sqlalchemy"),
+    [
+        (StoreUnavailable, StoreUnavailable, StoreUnavailable),
+        (StoreAccessDenied, StoreAccessDenied, StoreError),
+        (StoreUnclear, SubmitUnclear, StoreUnavailable),
+    ],
+)
+def test_an_error_keeps_its_class_and_names_the_unstored(site, cause, in_django, in_sqlalchemy):
+    failed = fail_from(20, cause)
+
+    with pytest.raises((StoreError, SubmitUnclear)) as raised, site.atomic():
+        ids = [site.submit(number) for number in range(60)]
+
+    assert raised.type is (in_django if isinstance(site, DjangoSite) else in_sqlalchemy)
+    assert stored_numbers() == list(range(20))
+    assert len(failed) == MAX_CALLS_UNDER_WAY  # one round, so it waits for the store only once
+    report = str(raised.value).partition("were not submitted")[2]
+    lost, _, unclear = report.partition("may or may not be stored")
+    first_lost = 20 + MAX_CALLS_UNDER_WAY if cause is StoreUnclear else 20
+    assert [task_id for task_id in ids if task_id in lost] == ids[first_lost:]
+    assert [task_id for task_id in ids if task_id in unclear] == ids[20:first_lost]
+    if raised.type is SubmitUnclear:
+        assert list(raised.value.task_ids) == ids[20:first_lost]
+
+
+@only("django")
+def test_an_error_names_the_calls_of_the_callbacks_that_django_drops(site):
+    fail_from(1, StoreUnavailable)
+    ids = []
+
+    def view():
+        ids.extend([site.submit(0), site.submit(1)])
+        transaction.on_commit(partial(pytest.fail, "Django drops it."))
+        ids.append(site.submit(2))
+        ids.extend(commit_calls(site, 1))
+
+    with pytest.raises(StoreUnavailable) as raised, site.atomic():
+        view()
+
+    lost, _, doubtful = str(raised.value).partition("Unless their savepoint was rolled back")
+    assert [task_id for task_id in ids if task_id in lost] == ids[1:3]
+    assert ids[3] in doubtful
+
+
+@only("outbox")
+def test_the_outbox_keeps_the_rest_of_a_commit_when_the_store_fails(site, caplog):
+    failed = fail_from(20, StoreUnavailable)
+
+    commit_calls(site, 60)
+
+    assert (table.rows("default").count(), len(failed)) == (40, MAX_CALLS_UNDER_WAY)
+    [warning] = caplog.messages
+    assert "The store has failed" in warning
+
+
+@only("outbox")
+def test_rows_left_for_lack_of_time_are_not_blamed_on_the_store(site, clock, monkeypatch, caplog):
+    monkeypatch.setattr(commit, "_clock", clock)
+    caplog.set_level(logging.INFO, commit.logger.name)
+
+    def receive(**_):  # the caller's own work counts too, or nothing would bound a request
+        clock.advance(seconds=1.5)
+
+    compat._SIGNALS["task_enqueued"][0].connect(receive)
+    commit_calls(site, 70)
+
+    assert 70 - 40 - MAX_CALLS_UNDER_WAY <= table.rows("default").count() <= 70 - 40
+    [record] = caplog.records
+    assert (record.levelname, "store" in record.message) == ("INFO", False)
+    backlog.Backlog(get_queue()).relay()
+    assert stored_numbers() == list(range(70))
