@@ -256,7 +256,7 @@ class Queue:
             items = self.intake.items(tasks, shared, now, options)
         if self.immediate is not None:
             return self._store_and_run_each(items)
-        return self._iterate_and_run_hooks(insert.store_stream(self.ledger, items, batch_size))
+        return self.hooks.iterate_and_run_hooks(insert.store_stream(self.ledger, items, batch_size))
 
     def now(self) -> datetime:
         """Return the store's time, by which deadlines are judged."""
@@ -786,14 +786,6 @@ class Queue:
                     tasks = insert.store_all(self.ledger, [item], 1)
                 self._run_immediately(tasks)
             yield from self._with_results(tasks)
-
-    def _iterate_and_run_hooks(self, tasks: Iterator[Task]) -> Iterator[Task]:
-        while True:
-            with self.hooks.running_pending_on_exit():
-                task = next(tasks, None)
-            if task is None:
-                return
-            yield task
 
     def _read(self, task_id: str) -> Task:
         batch = self.inspector.batch(keys.batch_id_of_task(keys.check_task_id(task_id)))

@@ -6,8 +6,9 @@ import threading
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Sized
 from concurrent.futures import Future, wait
+from contextvars import ContextVar
 from functools import partial
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from buquet.concurrency.shield import shielded
 from buquet.concurrency.threads import call_for, start_thread, take_each
@@ -17,6 +18,10 @@ R = TypeVar("R")
 
 DEFAULT_THREADS = 8
 """How many items are processed at a time by default."""
+
+current_hook_block: ContextVar[Any] = ContextVar("buquet_hook_block", default=None)
+"""The `events.hooks.HookBlock` of this context. It is the only variable that the threads of a
+fan-out inherit: with the caller's whole context, all items would share one store deadline."""
 
 
 def act_on_each(
@@ -43,10 +48,12 @@ def act_on_each(
     in_flight: deque[tuple[object, Future[R]]] = deque()
     unstarted: deque[Callable[[], None]] = deque()
     failures: list[BaseException] = []
+    hook_block = current_hook_block.get()
 
     def guarded(item: T) -> R:
         if failures:
             raise failures[0]
+        current_hook_block.set(hook_block)
         try:
             return act(item)
         except BaseException as error:

@@ -1,9 +1,9 @@
 """Queues and calls hooks: users' functions that react to an event of a task or a worker.
 
 Commits are observed under locks, where no user code may run, so hook calls are only queued there.
-The writing thread runs them afterwards. In a running worker, a pool thread runs them instead, since
-a slow hook in the heartbeat would cost the lease. A worker that sweeps has two more threads, for
-expiries and for ends that none of its attempts has caused.
+The thread whose call caused them runs them afterwards: see `HookBlock`. In a running worker, a pool
+thread runs them instead, since a slow hook in the heartbeat would cost the lease. A worker that
+sweeps has two more threads, for expiries and for ends that none of its attempts has caused.
 """
 
 from __future__ import annotations
@@ -11,14 +11,15 @@ from __future__ import annotations
 import logging
 import threading
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from collections.abc import Callable, Generator, Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
 from contextvars import ContextVar
 from typing import Any, NamedTuple, Protocol
 
 from attrs import define, evolve
 
 from buquet.clock import Clock
+from buquet.concurrency.fan_out import current_hook_block
 from buquet.concurrency.fork import Forkable, watch_forks
 from buquet.concurrency.threads import take_each
 from buquet.concurrency.user_code import flush_output, own_context
@@ -84,6 +85,8 @@ class HookCallers(NamedTuple):
     wake_pool: Callable[[], None]
     """Makes a pool thread run the pending calls. It is called under locks, so it must not block."""
     outside_pool: HookCallQueue | None = None
+    loop: SubmitScope | None = None
+    """The loop of a drain. It runs in a caller's thread, so it takes no other caller's hooks."""
 
 
 submit_scope: ContextVar[SubmitScope | None] = ContextVar("buquet_loop", default=None)
@@ -116,7 +119,69 @@ def is_in_handler_or_hook() -> bool:
     return current_task.get() is not None or _is_in_hook.get() or _is_worker_thread.get()
 
 
-class HookRunner(Forkable, AbstractContextManager[object]):
+class HookBlock:
+    """Collects the hook calls that a `with` block causes, and runs them in the block's thread.
+
+    That includes the calls from threads that work for the block: those of `act_on_each`, and those
+    with a copy of its context. Calls that come after its end go to the runner's shared queue.
+    """
+
+    def __init__(self, runner: HookRunner) -> None:
+        self.runner = runner
+        self.outer: HookBlock | None = current_hook_block.get()
+        self.loop = submit_scope.get()
+        self.is_open = True
+        self.thread_id = threading.get_ident()
+        self._calls: deque[Call] = deque()
+
+    def __enter__(self) -> None:
+        current_hook_block.set(self)
+
+    def __exit__(self, *_: object) -> None:
+        current_hook_block.set(self.outer)
+        self.is_open = False
+        # Each submit comes here, and mostly has nothing to run, so this check saves calls.
+        if self._calls or self.runner.pending or self.runner.pending_by_loop:
+            self.close()
+
+    def add(self, calls: Sequence[Call]) -> None:
+        """Queue calls, from any thread."""
+        self._calls.extend(calls)
+        if not self.is_open:  # it has just ended, and may not have seen them
+            self._pass_on_calls()
+
+    def run_calls(self) -> None:
+        """Run the calls so far, unless this thread only works for another thread's block."""
+        outer = _open_block(self.runner, self.outer)
+        if outer and outer.thread_id != self.thread_id:
+            outer.add(list(take_each(self._calls)))
+            return
+        if not self.runner.workers:
+            self.runner.run_pending()  # nobody else runs those of writes outside all blocks
+        for call in take_each(self._calls):
+            call()
+
+    def close(self) -> None:
+        """Stop collecting, and run the remaining calls."""
+        self.is_open = False
+        try:
+            self.run_calls()
+        finally:
+            if self._calls:  # Ctrl-C or a task's timeout has interrupted a hook
+                self._pass_on_calls()
+
+    def _pass_on_calls(self) -> None:
+        self.runner.call_later(list(take_each(self._calls)))
+
+
+def _open_block(runner: HookRunner, block: HookBlock | None) -> HookBlock | None:
+    """Return the innermost open block of a runner, among `block` and those around it."""
+    while block and not (block.is_open and block.runner is runner):
+        block = block.outer
+    return block
+
+
+class HookRunner(Forkable):
     """Queues the hook calls that commits cause, and runs them later.
 
     With `by_loop`, which immediate mode sets, each `Loop` (it runs tasks in the caller's thread)
@@ -126,12 +191,13 @@ class HookRunner(Forkable, AbstractContextManager[object]):
     def __init__(self, clock: Clock, *, by_loop: bool = False) -> None:
         self._clock = clock
         self._by_loop = by_loop
-        self._pending_by_loop: dict[SubmitScope, deque[Call]] = {}
+        self.pending_by_loop: dict[SubmitScope, deque[Call]] = {}
         self.expired: list[Hook] = []
         self.cancelled: list[Hook] = []
         self.contexts: list[Callable[[], AbstractContextManager[object]]] = []
         """Factories of the context managers around each hook call, such as a site's app context."""
-        self._pending: deque[Call] = deque()
+        self.pending: deque[Call] = deque()
+        """The calls that belong to no open `HookBlock`, or that a worker has taken over."""
         self.workers: dict[str, HookCallers] = {}
         """The running workers, by id. While there is one, writers leave their hook calls to it."""
         self._begun_at: dict[HookCall, float] = {}
@@ -139,8 +205,8 @@ class HookRunner(Forkable, AbstractContextManager[object]):
 
     def after_fork_in_child(self) -> None:
         """After a fork, drop the pending hook calls, and stop using the parent's workers."""
-        self._pending.clear()
-        self._pending_by_loop.clear()
+        self.pending.clear()
+        self.pending_by_loop.clear()
         self.workers.clear()
 
     def calls_of(self, hooks: Sequence[Hook], *arguments: Any) -> list[Call]:
@@ -149,11 +215,20 @@ class HookRunner(Forkable, AbstractContextManager[object]):
 
     def call_later(self, calls: Sequence[Call]) -> None:
         """Queue hook calls and other functions, such as those that log a line, in order."""
-        loop = submit_scope.get() if self._by_loop else None
-        pending = self._pending_by_loop.setdefault(loop, deque()) if loop else self._pending
-        pending.extend(calls)
+        block = _open_block(self, current_hook_block.get())
+        loop = block.loop if block else submit_scope.get()
+        if block and not self._has_worker_for(loop):
+            block.add(calls)
+            return
+        if loop and self._by_loop:
+            self.pending_by_loop.setdefault(loop, deque()).extend(calls)
+        else:
+            self.pending.extend(calls)
         for worker in tuple(self.workers.values()):
             worker.wake_pool()
+
+    def _has_worker_for(self, loop: SubmitScope | None) -> bool:
+        return any(worker.loop in (None, loop) for worker in tuple(self.workers.values()))
 
     def call_outside_pool(self, calls: Sequence[Call], author: str) -> None:
         """Queue calls for a worker's hook threads, if any has some: preferably for `author`'s."""
@@ -171,41 +246,52 @@ class HookRunner(Forkable, AbstractContextManager[object]):
         return None
 
     def catch_up(self) -> None:
-        """Run the pending calls, or let a worker's hook threads shorten their backlog."""
+        """Run the current block's calls, or let a worker's hook threads shorten their backlog."""
         if call_queue := self._call_queue():
             call_queue.wait_for_room()
-        self.__exit__()
+        if block := _open_block(self, current_hook_block.get()):
+            block.run_calls()
 
     def take_pending(self) -> list[Call]:
         """Remove and return the pending calls, unless a running worker will make them."""
-        return [] if self.workers else list(take_each(self._pending))
+        return [] if self.workers else list(take_each(self.pending))
 
-    def running_pending_on_exit(self) -> HookRunner:
-        """Return a context that runs the pending hook calls when it exits, even after an error."""
-        return self  # each submit enters it, and a generator would be slower
+    def running_pending_on_exit(self) -> HookBlock:
+        """Return a context that runs the hooks that it has caused on exit, even after an error."""
+        return HookBlock(self)
 
-    def __exit__(self, *_: object) -> None:
-        if not self.workers:
-            self.run_pending()
+    def iterate_and_run_hooks(self, tasks: Generator[Task]) -> Iterator[Task]:
+        """Yield a stream's tasks, each after the hooks that the stream has caused so far."""
+        # One block stays open throughout, since the stream's threads also write between two tasks.
+        with closing(HookBlock(self)) as block, closing(tasks):
+            while True:
+                token = current_hook_block.set(block)
+                try:
+                    task = next(tasks, None)
+                finally:
+                    current_hook_block.reset(token)
+                if task is None:
+                    return
+                block.run_calls()
+                yield task
 
     def run_pending(self) -> None:
         """Run the pending hook calls. They may block, so the caller must hold no lock."""
-        if self._pending or self._pending_by_loop:  # each submit comes here, so it saves a call
-            for call in self.take_each_pending():
-                call()
+        for call in self.take_each_pending():
+            call()
 
     def has_pending(self) -> bool:
         """Return whether any calls may be pending. This is much quicker than a loop over none."""
-        return bool(self._pending or self._pending_by_loop)
+        return bool(self.pending or self.pending_by_loop)
 
     def take_each_pending(self) -> Iterator[Call]:
         """Remove and yield the calls that this thread may make, one at a time."""
-        for loop, calls in tuple(self._pending_by_loop.items()):
+        for loop, calls in tuple(self.pending_by_loop.items()):
             if not loop.is_open:
-                self._pending_by_loop.pop(loop, None)
+                self.pending_by_loop.pop(loop, None)
             if not loop.is_open or loop is submit_scope.get():
                 yield from take_each(calls)
-        yield from take_each(self._pending)
+        yield from take_each(self.pending)
 
     def call(self, hook: Hook, *arguments: Any) -> None:
         """Call a hook inside the context managers from `self.contexts`.

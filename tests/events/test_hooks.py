@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Callable
+from contextvars import copy_context
 from typing import Any
 
 import pytest
 
-from buquet import Registry, Task, Worker, connect
+from buquet import Registry, Sweeper, Task, Worker, connect
 from buquet.clock import SystemClock
+from buquet.concurrency.fan_out import act_on_each
 from buquet.errors import TaskTimeout
 from buquet.events.hooks import HookRunner
 from buquet.testing import FakeClock
@@ -159,3 +161,142 @@ def test_a_starting_worker_tells_of_the_runs_of_a_schedule_that_it_changes():
     deploy(3600)
 
     assert told == [(120, "up"), (3600, planned.id), (3600, "up")]
+
+
+class LateTasks:
+    """A queue with tasks past their deadline, whose hook notes the thread of each call."""
+
+    def __init__(self, count=4):
+        clock = FakeClock()
+        self.queue = connect("memory:", clock=clock)
+        self.calls = [("job", None, {"unique": str(number)}) for number in range(count)]
+        self.tasks = self.queue.submit_many(self.calls, ttl=60)
+        self.ids = [task.id for task in self.tasks]
+        self.threads = []
+        self.queue.on_expired(lambda task: self.threads.append(threading.current_thread()))
+        clock.advance(minutes=2)
+
+    def expire_outside_block(self, task):
+        self.queue.ledger.change(task.batch_id, lambda batch, _: batch)
+
+    def submit_in_other_thread(self):
+        assert _in_thread(lambda: self.queue.submit("other").task_type) == "other"
+
+
+BULK_CALLS = {
+    "cancel_many": lambda late: late.queue.cancel_many(late.ids),
+    "cancel_by_type": lambda late: late.queue.cancel_by_type("job"),
+    "change_many": lambda late: late.queue.change_many("expire", late.ids),
+    "submit_many": lambda late: late.queue.submit_many(late.calls),
+    "submit_stream": lambda late: list(late.queue.submit_stream(late.calls)),
+    "sweep": lambda late: Sweeper(late.queue).sweep_once(),
+}
+
+
+@pytest.mark.parametrize("name", BULK_CALLS)
+def test_another_threads_submit_runs_none_of_a_callers_hooks(name):
+    late = LateTasks()
+
+    def submit_after_expiry(commit):
+        if any(revision.event == "expired" for _, revision in commit.revisions):
+            late.submit_in_other_thread()
+
+    late.queue.ledger.observers.append(submit_after_expiry)
+
+    BULK_CALLS[name](late)
+
+    assert late.threads == [threading.current_thread()] * 4
+
+
+def test_a_stream_that_is_closed_early_runs_the_hooks_of_what_it_has_written_ahead():
+    late = LateTasks(count=2)
+    has_begun, is_suspended = threading.Event(), threading.Event()
+
+    def hold_second_write(commit):
+        if commit.new.id == late.tasks[1].batch_id:
+            has_begun.set()
+            is_suspended.wait(10)
+
+    late.queue.ledger.observers.insert(0, hold_second_write)
+    stream = late.queue.submit_stream(late.calls)
+    next(stream)
+    assert has_begun.wait(10)
+    assert len(late.threads) == 1
+
+    is_suspended.set()
+    stream.close()
+
+    assert late.threads == [threading.current_thread()] * 2
+
+
+def test_a_block_runs_the_hooks_of_the_threads_that_work_for_it():
+    late = LateTasks()
+    other_queue = connect("memory:")
+
+    with late.queue.hooks.running_pending_on_exit():
+        with other_queue.hooks.running_pending_on_exit():
+            context = copy_context()
+            _in_thread(lambda: context.run(late.expire_outside_block, late.tasks[0]))
+            list(act_on_each(late.queue.submit_many, [[it] for it in late.calls[1:]], name="test"))
+        late.submit_in_other_thread()
+        assert late.threads == []
+
+    assert late.threads == [threading.current_thread()] * 4
+
+
+def test_the_next_call_runs_the_hooks_of_writes_outside_a_block_or_after_its_end():
+    late = LateTasks()
+    with late.queue.hooks.running_pending_on_exit():
+        abandoned_context = copy_context()
+    abandoned_context.run(late.expire_outside_block, late.tasks[0])
+    late.expire_outside_block(late.tasks[1])
+
+    late.queue.submit("other")
+
+    assert len(late.threads) == 2
+
+
+def test_the_next_call_runs_the_hooks_that_ctrl_c_has_cut_off():
+    queue, told = connect("memory:"), []
+    queue.on_cancelled(_raiser(KeyboardInterrupt))
+    queue.on_cancelled(told.append)
+    with pytest.raises(KeyboardInterrupt):
+        queue.cancel(queue.submit("job").id)
+
+    queue.submit("other")
+
+    assert len(told) == 1
+
+
+def test_a_hook_that_submits_does_not_run_the_next_hook_inside_itself():
+    queue, steps = connect("memory:"), []
+
+    @queue.on_cancelled
+    def notify(task):
+        steps.append("begin")
+        queue.submit("notice")
+        steps.append("end")
+
+    queue.submit_many([("job", None)] * 3)
+    queue.cancel_by_type("job")
+
+    assert steps == ["begin", "end"] * 3
+
+
+@pytest.mark.parametrize("immediate", [False, True])
+def test_a_drain_does_not_take_over_the_hooks_of_another_thread(immediate):
+    queue, threads = connect("memory:", immediate=immediate), []
+    worker = Worker(queue)
+    queue.on_cancelled(lambda task: threads.append(threading.current_thread()))
+
+    def cancel():
+        queue.cancel(delayed.id)
+        threads.append(threading.current_thread())
+
+    worker.task("job")(lambda _: _in_thread(cancel))
+    delayed = queue.submit("job", delay=3600)
+    queue.submit("job")
+    worker.drain()
+
+    first, second = threads
+    assert first is second

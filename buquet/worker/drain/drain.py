@@ -111,7 +111,8 @@ class Drain:
         """
         hooks = self._queue.hooks
         with self._registration.registered(self.heartbeat.beat, self._observe):
-            hooks.workers[self._id] = HookCallers(lambda: None)  # each step ends by calling them
+            # There is no pool to wake: each step ends by calling the hooks.
+            hooks.workers[self._id] = HookCallers(lambda: None, loop=self._loop)
             try:
                 yield self
             finally:
