@@ -114,6 +114,11 @@ def has_caller() -> bool:
     return current_task.get() is None and not _is_worker_thread.get()
 
 
+def is_idle_worker_thread() -> bool:
+    """Return whether a hook that starts now interrupts no user code, not even a handler or hook."""
+    return not has_caller() and current_task.get() is None and not _is_in_hook.get()
+
+
 def is_in_handler_or_hook() -> bool:
     """Return whether the caller is code for which a stopping worker may have to wait."""
     return current_task.get() is not None or _is_in_hook.get() or _is_worker_thread.get()
@@ -299,10 +304,11 @@ class HookRunner(Forkable):
         Each argument that is a `Task` is copied first, so that the hook can't change the original.
         """
         with ExitStack() as stack:
-            stack.callback(_is_in_hook.reset, _is_in_hook.set(True))
             stack.callback(flush_output)
             for context in tuple(self.contexts):
                 stack.enter_context(context())
+            # Only now, since the contexts ask whether this hook runs inside another.
+            stack.callback(_is_in_hook.reset, _is_in_hook.set(True))
             hook(*(copy_for_user(each) if isinstance(each, Task) else each for each in arguments))
 
     def call_and_log_errors(self, hook: Hook, *arguments: Any) -> None:

@@ -1,4 +1,4 @@
-"""Manages the database connections of a worker's threads."""
+"""Manages the database connections of the threads that run tasks and hooks."""
 
 from __future__ import annotations
 
@@ -6,14 +6,16 @@ import logging
 import os
 import sys
 import threading
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, closing, contextmanager, suppress
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, suppress
 from itertools import count
 from typing import Any, cast
 from weakref import finalize
 
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext
 from django.db import connections
+
+from buquet.events.hooks import is_idle_worker_thread
 
 logger = logging.getLogger(__name__)
 
@@ -37,13 +39,38 @@ def ensuring_usable_connections() -> Iterator[None]:
         if connection.alias not in in_use:
             _close_if_obsolete(connection)
             _close_if_dropped(connection)
+    with _leaving_as_found(in_use):
+        yield
+
+
+def guarding_hook() -> AbstractContextManager[None]:
+    """Return the context of a hook, which must not harm the code that it may interrupt.
+
+    That code, such as a view that cancels a task, may be in a transaction or amid a cursor's rows.
+    So its connections stay open, however old they are.
+    """
+    if is_idle_worker_thread():
+        return ensuring_usable_connections()
+    in_use = set()
+    for connection in _initialized_connections():
+        if not _is_in_transaction(connection):
+            _close_if_dropped(connection)  # or a sweeper's hooks would fail for good
+        if connection.connection is not None or connection.in_atomic_block:
+            in_use.add(connection.alias)
+    return _leaving_as_found(in_use)
+
+
+@contextmanager
+def _leaving_as_found(in_use: Collection[str]) -> Iterator[None]:
+    """Protect the tenant, and the transactions of the aliases in use. Tidy up other connections."""
     _check_async_connections()
     try:
         with _restoring_tenants(), ExitStack() as stack:
             if "django_tenants" in sys.modules:
                 stack.enter_context(_own_thread_for_coroutines())
             for alias in in_use:
-                stack.enter_context(_in_savepoint(connections[alias]))
+                if _is_in_transaction(connections[alias]):
+                    stack.enter_context(_in_savepoint(connections[alias]))
             yield
     finally:
         for connection in _initialized_connections():
@@ -76,10 +103,7 @@ def _restoring_tenants() -> Iterator[None]:
 
     def tenants() -> dict[str, tuple[Any, bool]]:
         return {
-            connection.alias: (
-                connection.tenant,
-                getattr(connection, "include_public_schema", True),
-            )
+            connection.alias: _tenant_of(connection)
             for connection in _initialized_connections()
             if hasattr(connection, "set_tenant")
         }
@@ -117,7 +141,7 @@ def _own_thread_for_coroutines() -> Iterator[None]:
 def _in_savepoint(connection: Any) -> Iterator[None]:
     """Run the block in a savepoint, and roll back to it if the block breaks the transaction.
 
-    The transaction is that of a surrounding test, and a retry of the task needs it to work.
+    The transaction belongs to a hook's caller or to a surrounding test, which goes on using it.
     Django's `atomic` does not fit: it would roll back after any exception, count in
     `assertNumQueries`, and make `atomic(durable=True)` in a task fail.
     """
@@ -143,7 +167,19 @@ def _in_savepoint(connection: Any) -> Iterator[None]:
             is_broken = connection.needs_rollback or not execute(ops.savepoint_commit_sql)
             if is_broken and execute(ops.savepoint_rollback_sql):
                 execute(ops.savepoint_commit_sql)
-                connection.set_rollback(False)
+                _resume_after_rollback(connection)
+
+
+def _resume_after_rollback(connection: Any) -> None:
+    if connection.in_atomic_block:
+        connection.set_rollback(False)
+    if hasattr(connection, "set_tenant"):
+        # The rollback may have undone a `SET search_path` that django-tenants would not repeat.
+        connection.set_tenant(*_tenant_of(connection))
+
+
+def _tenant_of(connection: Any) -> tuple[Any, bool]:
+    return connection.tenant, getattr(connection, "include_public_schema", True)
 
 
 def warn_of_unfit_databases(threads: int) -> None:
@@ -189,6 +225,10 @@ def _pool_size(database: Mapping[str, Any]) -> int | None:
 
 def _initialized_connections() -> list[Any]:
     return list(connections.all(initialized_only=True))
+
+
+def _is_in_transaction(connection: Any) -> bool:
+    return connection.connection is not None and not connection.autocommit
 
 
 def _close_if_dropped(connection: Any) -> None:

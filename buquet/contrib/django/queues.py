@@ -20,6 +20,7 @@ from django.dispatch import Signal
 
 from buquet.client.queue import Queue, connect
 from buquet.concurrency.fork import renew_lock_after_fork
+from buquet.contrib.django.connections import guarding_hook
 from buquet.errors import ConfigurationError
 from buquet.handlers.handler import Handler
 from buquet.handlers.hooks import Hook, TaskHooks
@@ -103,6 +104,7 @@ def open_queue(options: Mapping[str, Any], alias: str = DEFAULT_ALIAS) -> Queue:
         is_new = queue not in _backend_aliases_by_queue
         if is_new:
             aliases = _backend_aliases_by_queue[queue] = set()
+            queue.hooks.contexts.append(guarding_hook)
             queue.hooks.expired = _TestAwareHookList(queue.hooks.expired, "expired", aliases)
             queue.hooks.cancelled = _TestAwareHookList(queue.hooks.cancelled, "cancelled", aliases)
             queue.intake.middleware = _TestAwareHookList(

@@ -97,8 +97,6 @@ def _make_site_worker(
     served = _WorkerRegistry(queue, queue_names)
     worker = SiteWorker(queue, served, queue_names=queue_names, **settings)
     worker.middleware(_run_like_a_request)
-    if ensuring_usable_connections not in queue.hooks.contexts:
-        queue.hooks.contexts.append(ensuring_usable_connections)
     if HAS_DJANGO_TASKS:
         from buquet.contrib.django import handlers  # noqa: PLC0415 -- it needs django.tasks
 
