@@ -565,15 +565,20 @@ class Queue:
         resolve.check_terms(own, self.now())
         ids = self._ids_or_matches(task_ids, filters, "resubmit")
         of_each = cast(SubmitOptions, own)
+        headers = resubmit.SharedHeaders(resolve.headers(of_each.get("headers")))
+
+        def copy_of(task: Task, number: int) -> Item:
+            return self.intake.copy_of(task, headers.options_for(task, of_each), number)
+
         with self._deferring_runs():
             with (
-                self.intake.submission(of_each) as submission,
+                self.intake.submission(of_each, headers=headers) as submission,
                 self.hooks.running_pending_on_exit(),
             ):
                 report = resubmit.resubmit_many(
                     self.ledger,
                     ids,
-                    lambda task, number: self.intake.copy_of(task, of_each, number),
+                    copy_of,
                     batch_size=batch_size,
                     archive=archive or task_ids is None,
                     by=by,

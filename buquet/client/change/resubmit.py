@@ -31,7 +31,34 @@ from buquet.errors import (
     TaskNotFound,
     UniqueConflict,
 )
+from buquet.handlers.options import SubmitOptions
 from buquet.ledger.ledger import Ledger
+
+
+class SharedHeaders(dict[str, str]):
+    """The headers of a bulk resubmit, which note what middleware adds with `setdefault`.
+
+    Middleware runs once for all tasks, so it can't see the headers of each original. Its defaults
+    must yield to those, as in a single resubmit, or a copy would get the operator's tenant.
+    """
+
+    def __init__(self, headers: Mapping[str, str]) -> None:
+        super().__init__(headers)
+        self._defaults: dict[str, str] = {}
+
+    def setdefault(self, name: str, value: str, /) -> str:
+        """Add a header for the copies whose originals lack it."""
+        if name not in self:
+            self._defaults[name] = value
+        return super().setdefault(name, value)
+
+    def options_for(self, original: Task, options: SubmitOptions) -> SubmitOptions:
+        """Return the options of a copy, with its original's headers in place of the defaults."""
+        headers = dict(options.get("headers") or {})
+        for name, default in self._defaults.items():
+            if name in original.headers and headers.get(name) == default:
+                headers[name] = original.headers[name]
+        return options | {"headers": headers} if headers else options
 
 
 def require_ended(task: Task, _facts: Facts, **_options: object) -> Task:

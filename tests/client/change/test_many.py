@@ -393,3 +393,29 @@ def test_a_copy_that_a_key_leads_to_is_never_withdrawn() -> None:
     ours.resubmit_many(status="cancelled", unique=True)
 
     assert ours.get(first.id).status is TaskStatus.PENDING
+
+
+@pytest.mark.parametrize("is_bulk", [False, True], ids=["single", "bulk"])
+@pytest.mark.parametrize(
+    ("options", "tenants"),
+    [({}, ["acme", "globex", "operator"]), ({"headers": {"tenant": "new"}}, ["new"] * 3)],
+)
+def test_a_resubmit_keeps_a_header_that_middleware_only_sets_by_default(is_bulk, options, tenants):
+    queue = Queue(MemoryStore())
+    originals = [{"tenant": "acme", "trace": "old"}, {"tenant": "globex"}, {}]
+    ids = [queue.submit("job", headers=headers).id for headers in originals]
+    queue.cancel_many(ids)
+
+    @queue.middleware
+    def add_headers(submission):
+        submission.headers.setdefault("tenant", "operator")
+        submission.headers["trace"] = "new"
+        yield
+
+    if is_bulk:
+        copies = queue.resubmit_many(ids, **options).changed
+    else:
+        copies = [queue.resubmit(task_id, **options) for task_id in ids]
+
+    stored = [queue.get(copy.id).headers for copy in copies]
+    assert stored == [{"tenant": tenant, "trace": "new"} for tenant in tenants]
