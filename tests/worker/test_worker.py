@@ -288,6 +288,31 @@ def test_a_cancel_request_reaches_the_handler_with_the_next_heartbeat(world: Wor
     assert world.queue().get(task.id).status is TaskStatus.CANCELLED
 
 
+@pytest.mark.parametrize(
+    ("reaction", "status", "warnings"),
+    [("swallow", "completed", 1), ("raise", "cancelled", 0), ("never check", "completed", 0)],
+)
+def test_a_handler_that_swallows_its_cancel_is_warned_of(reaction, status, warnings, caplog):
+    queue = Queue(MemoryStore())
+    worker = Worker(queue)
+
+    @worker.task("import")
+    def handler(input, context):
+        queue.cancel(context.task.id)
+        try:
+            if reaction != "never check":
+                context.raise_if_cancelled()
+        except Exception:
+            if reaction == "raise":
+                raise
+
+    task = queue.submit("import")
+    worker.drain()
+
+    assert queue.get(task.id).status == status
+    assert caplog.text.count(f"{task.id} (import) caught its CancelledError") == warnings
+
+
 def test_a_worker_without_handlers_says_what_to_do() -> None:
     with pytest.raises(ConfigurationError, match=r"@worker\.task"):
         Worker(Queue(MemoryStore())).run(burst=True)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, ExitStack
 from contextvars import ContextVar, copy_context
@@ -25,6 +26,8 @@ from buquet.events.hooks import copy_for_user, current_task
 from buquet.handlers.handler import Handler, Output
 from buquet.values.scalars import evaluate_lazy_text
 from buquet.worker.jobs import Claim
+
+logger = logging.getLogger("buquet.worker.execute.runner")  # as for other lines about an attempt
 
 Middleware = Callable[["TaskContext"], AbstractContextManager[Any]]
 
@@ -108,6 +111,7 @@ class TaskContext:
             CancelledError: which the handler should not catch.
         """
         if self.is_cancellation_requested():
+            self._claim.has_raised_cancel = True
             raise CancelledError(self._claim.task.id)
 
     def raise_if_stopping(self) -> None:
@@ -200,6 +204,14 @@ def call_handler(
             finally:
                 claim.ran_seconds = clock.monotonic() - begun
             output = stored(value)  # within the middleware, which may set a lazy string's language
+        if claim.has_raised_cancel:
+            logger.warning(
+                "Task %s (%s) caught its CancelledError and returned, so it counts as completed, "
+                "though its work may be unfinished. Put `except CancelledError: raise` before "
+                "`except Exception`.",
+                claim.task.id,
+                claim.task.name,
+            )
         return stored(None) if output is None else output  # middleware may swallow an exception
 
     # In a copy, since the caller's context lives on with an error, and must not keep the claim.
