@@ -239,7 +239,10 @@ def test_the_dashboard_is_mounted_as_its_page_says(
     page: dict[str, Any] = {"__name__": "__main__"}
     exec(blocks(ROOT / "docs" / "dashboard.md", "python")[0], page)
     browser = page["app"].test_client()
-    task = page["queue"].submit("send_email")
+    cancelled = []
+    page["buquet"].on_cancelled(cancelled.append)
+    with page["app"].app_context():
+        task = page["buquet"].task("send_email")(lambda: None).submit()
 
     assert browser.get("/tasks/").status_code == 403
     with browser.session_transaction() as session:
@@ -252,4 +255,4 @@ def test_the_dashboard_is_mounted_as_its_page_says(
         headers={"Sec-Fetch-Site": "same-origin"},
     )
 
-    assert page["queue"].history(task.id)[-1].by == "ann"
+    assert [(each.id, each.cancelled_by) for each in cancelled] == [(task.id, "ann")]
