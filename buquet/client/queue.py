@@ -261,7 +261,7 @@ class Queue:
             items = self.intake.items(tasks, shared, now, options)
         if self.immediate is not None:
             return self._store_and_run_each(items)
-        return self._iterate_and_run_hooks(insert.store_stream(self.ledger, items, batch_size))
+        return self.hooks.iterate_and_run_hooks(insert.store_stream(self.ledger, items, batch_size))
 
     def now(self) -> datetime:
         """Return the store's time, by which deadlines are judged."""
@@ -570,15 +570,20 @@ class Queue:
         resolve.check_terms(own, self.now())
         ids = self._ids_or_matches(task_ids, filters, "resubmit")
         of_each = cast(SubmitOptions, own)
+        headers = resubmit.SharedHeaders(resolve.headers(of_each.get("headers")))
+
+        def copy_of(task: Task, number: int) -> Item:
+            return self.intake.copy_of(task, headers.options_for(task, of_each), number)
+
         with self._deferring_runs():
             with (
-                self.intake.submission(of_each) as submission,
+                self.intake.submission(of_each, headers=headers) as submission,
                 self.hooks.running_pending_on_exit(),
             ):
                 report = resubmit.resubmit_many(
                     self.ledger,
                     ids,
-                    lambda task, number: self.intake.copy_of(task, of_each, number),
+                    copy_of,
                     batch_size=batch_size,
                     archive=archive or task_ids is None,
                     by=by,
@@ -791,14 +796,6 @@ class Queue:
                     tasks = insert.store_all(self.ledger, [item], 1)
                 self._run_immediately(tasks)
             yield from self._with_results(tasks)
-
-    def _iterate_and_run_hooks(self, tasks: Iterator[Task]) -> Iterator[Task]:
-        while True:
-            with self.hooks.running_pending_on_exit():
-                task = next(tasks, None)
-            if task is None:
-                return
-            yield task
 
     def _read(self, task_id: str) -> Task:
         batch = self.inspector.batch(keys.batch_id_of_task(keys.check_task_id(task_id)))
