@@ -42,6 +42,7 @@ from buquet.ledger.payloads import payload_keys
 from buquet.ledger.reader import SINGLE_BATCH_ERRORS
 from buquet.pickles import public
 from buquet.store import PAGE, Listed, check_deleting, journal, walk
+from buquet.store.location import is_bucket
 
 logger = logging.getLogger(__name__)
 
@@ -123,7 +124,7 @@ class Pruner:
         self._is_dry = is_dry
         self._check_store = cache(partial(check_deleting, ledger.store))
         # Only S3 servers differ in this, and the check would create a missing SQLite file.
-        self._may_warn = not is_dry and hasattr(ledger.store, "bucket")
+        self._may_warn = not is_dry and is_bucket(ledger.store)
         self._remaining_keys: Iterator[Listed] = iter(())
         self._next_pass_at = EPOCH
         self._spared_keys: set[str] = set()
@@ -164,6 +165,7 @@ class Pruner:
         for found in (walk(store, keys.BATCHES), self._walk_auxiliary_keys()):
             while page := list(islice(found, PAGE)):
                 self._prune_among(page, report)
+        self._prune_journal()
         self.warn_if_store_is_unsuitable()
         return report
 
@@ -186,6 +188,7 @@ class Pruner:
         try:
             page = list(islice(self._remaining_keys, KEYS_EXAMINED_PER_SWEEP))
             if not page and now >= self._next_pass_at:
+                self._prune_journal(should_stop)  # first, since a burst never finishes a long pass
                 self._remaining_keys = self._walk_from_random_key()
                 self._next_pass_at = now + PAUSE_BETWEEN_PRUNE_PASSES
                 page = list(islice(self._remaining_keys, KEYS_EXAMINED_PER_SWEEP))
@@ -215,19 +218,14 @@ class Pruner:
         )
 
     def _walk_auxiliary_keys(self) -> Iterator[Listed]:
-        """List what may outlive its tasks: payloads, ended keys, limits and old journal records."""
+        """List what may outlive its tasks: payloads, ended keys and limits."""
         store = self._ledger.store
         for prefix in (keys.PAYLOADS, keys.ENDED, keys.LIMITS):
             yield from walk(store, prefix)
-        if self._ledger.journal and not self._is_dry:
-            first_old_key = journal.key_before(earlier(self._ledger.now(), self._older_than))
-            with suppress(StoreAccessDenied):  # a policy may leave the journal out
-                yield from walk(store, journal.JOURNAL, after=first_old_key)
 
     def _prune_among(self, page: Sequence[Listed], report: PruneReport) -> None:
         now = self._ledger.now()
         old = [each.key for each in page if now - each.modified > self._older_than]
-        self._delete_journal_records(page)
         owned = list(filter(_owning_batch_id, old))
         orphans = list(compress(owned, act_on_each(self._belongs_to_no_task, owned, name="prune")))
         report.payloads += sum(key.startswith(keys.PAYLOADS) for key in orphans)
@@ -249,13 +247,18 @@ class Pruner:
                 report.needed += result.needed
         self._delete([each for each in results if isinstance(each, _PrunableBatch)], report)
 
-    def _delete_journal_records(self, page: Sequence[Listed]) -> None:
-        records = [record for each in page if (record := journal.parse_record_key(each.key))]
-        if self._ledger.journal and records:
-            with suppress(StoreAccessDenied):  # a policy may leave the journal out
+    def _prune_journal(self, should_stop: Callable[[], bool] = lambda: False) -> None:
+        """Delete all old records. That reads no object, so it needs no limit for one sweep."""
+        if self._is_dry or not self._ledger.journal:
+            return
+        first_old_key = journal.key_before(earlier(self._ledger.now(), self._older_than))
+        listed = walk(self._ledger.store, journal.JOURNAL, after=first_old_key)
+        records = filter(None, (journal.parse_record_key(each.key) for each in listed))
+        with suppress(StoreAccessDenied):  # a policy may leave the journal out
+            while not should_stop() and (page := list(islice(records, PAGE))):
                 # Some of their tasks may stay, and lists must not rely on records for those.
-                self._ledger.journal.move_start(max(record.at for record in records))
-                self._ledger.store.delete([record.key for record in records])
+                self._ledger.journal.move_start(max(record.at for record in page))
+                self._ledger.store.delete([record.key for record in page])
 
     def _read(self, now: datetime, key: str) -> _PrunableBatch | PruneReport | None:
         """Read a batch. Return the keys to delete with it, or the counts of its kept tasks."""
