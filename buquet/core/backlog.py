@@ -146,8 +146,13 @@ def likely_awaits_retry(entry: Entry) -> bool:
 
     The guess is yes if the entry has moved since the submit, since retries are the usual cause.
     """
+    return not is_entry_of_submit(entry) and not entry.is_waiting
+
+
+def is_entry_of_submit(entry: Entry) -> bool:
+    """Return whether an entry was written by the submit that created its batch."""
     first_generation = 1 if is_derived_id(entry.batch_id) else 0
-    return entry.generation > first_generation and not entry.is_waiting
+    return entry.generation <= first_generation
 
 
 def backlog_of(found: dict[str, Backlog], task_type: str) -> Backlog:

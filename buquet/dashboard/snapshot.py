@@ -9,7 +9,7 @@ from typing import cast
 from attrs import define, field, frozen
 
 from buquet.client.query import sql, stats
-from buquet.client.query.listing import MeteredStore
+from buquet.client.query.budget import MeteredStore
 from buquet.client.query.stats import Stats
 from buquet.client.queue import Queue
 from buquet.concurrency.threads import taking_turns

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from buquet import Limit, PermanentError, Queue, TaskStatus, Worker, connect
-from buquet.client.query import candidates, counting, listing, sql
+from buquet.client.query import candidates, counting, sql
 from buquet.client.query.selection import Selection
 from buquet.dashboard import Dashboard
 from buquet.testing import FakeClock, FaultyStore
@@ -195,7 +195,7 @@ def test_a_damaged_batch_does_not_stop_sql(tmp_path: Path, clock: FakeClock, bod
 def test_a_list_says_when_it_has_seen_only_some_keys(
     large: LargeQueue, bucket: Queue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(listing, "READ_SHARE_OF_BUDGET", 0.99)
+    monkeypatch.setattr(candidates, "READ_SHARE_OF_BUDGET", 0.99)
 
     page = look(bucket, "/tasks?status=completed")
 

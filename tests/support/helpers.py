@@ -45,7 +45,6 @@ def shrink_pages(monkeypatch: pytest.MonkeyPatch) -> None:
         "client.query.candidates.PAGE": PAGE,
         "client.query.changes.PAGE": PAGE,
         "client.query.listed.PAGE": PAGE,
-        "client.query.recent.PAGE": PAGE,
         "sweeper.sweeper.OLDEST_BATCHES_READ_PER_SWEEP": PAGE,
         "worker.scheduler.scans.PAGE": PAGE,
         "worker.scheduler.scans.SHORT_PAGE_KEYS": PAGE // 10,

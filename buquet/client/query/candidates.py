@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from datetime import datetime, timedelta
-from itertools import islice
+from functools import cached_property
+from itertools import groupby, islice, takewhile
 from operator import attrgetter
 
 from attrs import define, field, frozen
 
+from buquet.client.query.budget import MeteredStore
 from buquet.client.query.selection import Selection
 from buquet.clock import EPOCH
 from buquet.core import keys
 from buquet.core.keys import Entry
-from buquet.core.model import Batch
+from buquet.core.model import Batch, TaskStatus
 from buquet.store import PAGE, Listed, Store, walk
 
 MODIFIED_TIME_TOLERANCE = timedelta(minutes=1)
@@ -23,6 +25,14 @@ were taken before the write."""
 
 RECENT_TASKS_TO_LIST = 120
 """How many of the newest tasks a list looks for before it scans everything: two pages' worth."""
+
+SMALL_BUCKET_PAGES = 5
+"""A bucket is small if about this many requests list all its batches."""
+
+READ_SHARE_OF_BUDGET = 0.38
+"""The fraction of a search's allowed requests that is reserved for reading batches rather than
+listing keys. It is doubled when pending tasks are wanted, since a batch that exists only in its
+first entry takes two reads."""
 
 
 @frozen
@@ -66,33 +76,72 @@ def newest_first(found: Iterable[CandidateBatch]) -> list[CandidateBatch]:
 class ListedIndex:
     """The index's first page and its newest entries. A large backlog has more in between."""
 
-    first_page: list[Listed]
-    recent: list[CandidateBatch]
-    complete_since: datetime
-    """No entry that `recent` lacks was written after this time. It is the epoch if none is left."""
+    entries: list[CandidateBatch]
+    complete_since: datetime = EPOCH
+    """No entry that `entries` lacks was written after this time."""
+
+    @property
+    def has_gap(self) -> bool:
+        """Whether entries have been left out."""
+        return self.complete_since > EPOCH
 
 
-@define
+@define(slots=False)
 class KeyLister:
     """Lists keys for one task list, within its budget of requests."""
 
     store: Store
     wanted: Selection
-    _pages_left: Callable[[], float]
-    """Returns how many more pages of keys may be listed."""
+    meter: MeteredStore
     is_partial: bool = field(default=False, init=False)
     """Whether a listing was cut short, so that batches may be missing."""
 
+    @cached_property
+    def first_entries(self) -> list[Listed]:
+        """The first page of the index."""
+        return self.store.list(keys.READY)
+
+    @cached_property
+    def all_entries(self) -> list[CandidateBatch]:
+        """The whole index, newest first."""
+        return newest_first(self.walk(keys.READY, self.first_entries))
+
+    @cached_property
+    def first_objects(self) -> list[Listed]:
+        """The first page of the batches' objects."""
+        return self.store.list(keys.BATCHES)
+
+    @cached_property
+    def objects(self) -> list[CandidateBatch]:
+        """All batches that have an object, last changed first."""
+        return newest_first(self.walk(keys.BATCHES, self.first_objects))
+
+    @cached_property
+    def is_small(self) -> bool:
+        """Whether `objects` takes only a few requests."""
+        return estimate_pages(self.first_objects) <= SMALL_BUCKET_PAGES
+
+    @cached_property
+    def walk_requests(self) -> float:
+        """About how many requests `objects` takes."""
+        return min(estimate_pages(self.first_objects), self._pages_left())
+
+    def first_page_reaches(self, moment: datetime) -> bool:
+        """Return whether `first_entries` has all entries that are due by a time."""
+        next_minute = keys.ready_minute_prefix(keys.minute_of(moment) + 1)
+        return len(self.first_entries) < PAGE or self.first_entries[-1].key >= next_minute
+
+    @cached_property
     def index(self) -> ListedIndex:
-        """List the newest entries.
+        """The oldest and the newest entries.
 
         Entries are sorted by due minute, which is never in the past when they are written. So the
         newest are in the last minutes. Keys can only be listed forwards, so a binary search finds
         the minute at which to start.
         """
-        first = self.store.list(keys.READY)
-        if len(first) < PAGE:
-            return ListedIndex(first, list(candidates_of(first, self.wanted)), EPOCH)
+        first = self.first_entries
+        if self.first_page_reaches(self.store.now()):
+            return ListedIndex(self.all_entries)
         low = keys.shard_of(first[0].key) // 16
         high = keys.minute_of(self.store.now()) + 1
         later = keys.ready_minute_prefix(high)
@@ -107,10 +156,10 @@ class KeyLister:
             else:
                 high = middle
         start = keys.ready_minute_prefix(low)
-        if start < first[0].key:
-            return ListedIndex(first, self.walk(keys.READY, first), EPOCH)
-        recent = self.walk(keys.READY, after=start)
-        return ListedIndex(first, recent, keys.time_of_epoch_minute(low))
+        if start < first[-1].key:
+            return ListedIndex(self.all_entries)
+        entries = [*candidates_of(first, self.wanted), *self.walk(keys.READY, after=start)]
+        return ListedIndex(newest_first(entries), keys.time_of_epoch_minute(low))
 
     def walk(
         self, prefix: str, first: list[Listed] | None = None, *, after: str = ""
@@ -127,3 +176,22 @@ class KeyLister:
             listed += islice(rest, most)
             self.is_partial |= len(listed) - len(first or ()) == most
         return list(candidates_of(listed, self.wanted))
+
+    def _pages_left(self) -> float:
+        reads = 2 if TaskStatus.PENDING in self.wanted.statuses else 1
+        return self.meter.most * (1 - reads * READ_SHARE_OF_BUDGET) - self.meter.spent
+
+
+def estimate_pages(first_objects: list[Listed]) -> float:
+    """Estimate the pages of all batches from the first. Their ids start with random digits."""
+    last = keys.batch_id_of(first_objects[-1].key) if len(first_objects) == PAGE else None
+    return 16**8 / (int(last[:8], 16) + 1) if last else 1
+
+
+def ended_batches(store: Store, status: TaskStatus, earliest: datetime) -> Iterator[CandidateBatch]:
+    """Yield the batches in which tasks have ended with a status, newest first."""
+    listed = walk(store, keys.ended_prefix(status))
+    parsed = ((key, each.modified) for each in listed if (key := keys.parse_ended(each.key)))
+    recent = takewhile(lambda pair: pair[0].minute >= keys.minute_of(earliest), parsed)
+    for _, of_minute in groupby(recent, key=lambda pair: pair[0].minute):
+        yield from newest_first(CandidateBatch(key.batch_id, at) for key, at in of_minute)

@@ -10,9 +10,8 @@ from typing import TypeVar
 
 from attrs import Factory, define, field
 
-from buquet.client.query.candidates import MODIFIED_TIME_TOLERANCE
+from buquet.client.query.candidates import MODIFIED_TIME_TOLERANCE, ended_batches
 from buquet.client.query.journal_reader import READ_ERRORS, RecordLister, entries_of, whole_since
-from buquet.client.query.recent import ended_batches
 from buquet.client.query.started import likely_started, running_batch_ids
 from buquet.core import keys
 from buquet.core.model import TaskStatus

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from buquet.client.query.candidates import candidates_of
+from buquet.client.query.candidates import candidates_of, estimate_pages
 from buquet.client.query.listing import EndedIndex
 from buquet.client.query.selection import Selection
 from buquet.core import keys
@@ -26,10 +26,8 @@ def estimate_list(ledger: Ledger, wanted: Selection) -> tuple[int, dict[str, int
         objects = sum(1 for each in final for _ in EndedIndex(ledger).walk(each, since, until))
         listed += objects
     else:
-        # Ids start with random digits, so the first page is a sample, and tells the total.
-        page = ledger.store.list(keys.BATCHES)
-        last = keys.batch_id_of(page[-1].key) if len(page) == PAGE else None
-        pages = 16**8 / (int(last[:8], 16) + 1) if last else 1
+        page = ledger.store.list(keys.BATCHES)  # a random sample
+        pages = estimate_pages(page)
         objects = round(pages * sum(1 for _ in candidates_of(page, wanted)))
         # The journal has at most a record for each batch.
         listed += objects if ledger.journal and wanted.since else round(pages * len(page))

@@ -68,7 +68,7 @@ class JournalReader:
     """Reads records, newest first, until one is older than `earliest` or can't be read."""
 
     _store: Store
-    _earliest: datetime
+    earliest: datetime
     _ahead: ReadAhead
     has_reached_earliest: bool = field(default=False, init=False)
     """Whether all records since `earliest` have been read. If the journal just ends, a lifecycle
@@ -76,21 +76,17 @@ class JournalReader:
 
     def __iter__(self) -> Iterator[tuple[datetime, list[Entry]]]:
         """Yield the time and the entries of each record."""
-        records = self._records()
+        records = (record for record, _ in RecordLister(self._store).listed())
         try:
-            while some := list(islice(records, self._ahead.size)):
-                found = self._ahead.read(self._read, some)
-                yield from zip((record.at for record in some), found, strict=True)
+            while listed := list(islice(records, self._ahead.size)):
+                recent = [record for record in listed if record.at >= self.earliest]
+                found = self._ahead.read(self._read, recent)
+                yield from zip((record.at for record in recent), found, strict=True)
+                if len(recent) < len(listed):
+                    self.has_reached_earliest = True
+                    return
         except READ_ERRORS as error:
-            self.has_reached_earliest = False
-            logger.warning("The journal can't be read, so this list walks all keys: %s", error)
-
-    def _records(self) -> Iterator[Record]:
-        for record, _ in RecordLister(self._store).listed():
-            if record.at < self._earliest:
-                self.has_reached_earliest = True
-                return
-            yield record
+            logger.warning("The journal can't be read, so lists walk all keys: %s", error)
 
     def _read(self, record: Record) -> list[Entry]:
         return entries_of(self._store, record)

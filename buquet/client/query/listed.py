@@ -1,156 +1,260 @@
 """Decides which batches to read for a task list, and in which order, on a store without SQL.
 
-Batch keys are not sorted by time. So a list starts with the recent batches that are cheap to find,
-and walks all keys only if the caller reads past them.
+Batch keys are not sorted by time. So a list reads the index, then the journal while that is whole
+and useful, and walks all keys only if the caller reads past those.
 """
 
 from __future__ import annotations
 
-import math
-from collections.abc import Callable, Iterable, Iterator
+import heapq
+from collections.abc import Collection, Iterable, Iterator
+from datetime import datetime
+from functools import cached_property
+from itertools import takewhile
 from operator import attrgetter
 
+from attrs import define, field
+
 from buquet.client.query.candidates import (
+    MODIFIED_TIME_TOLERANCE,
+    SMALL_BUCKET_PAGES,
     CandidateBatch,
     KeyLister,
-    ListedIndex,
     candidates_of,
+    earliest_write,
+    ended_batches,
     newest_first,
 )
-from buquet.client.query.read_ahead import ReadAhead
-from buquet.client.query.recent import RecentBatches, probe
-from buquet.client.query.started import may_be_started
+from buquet.client.query.journal_reader import JournalReader, whole_since
+from buquet.client.query.read_ahead import ReadAhead, reading_threads
+from buquet.client.query.started import (
+    MAX_PROBED_BATCHES,
+    likely_started,
+    may_be_started,
+    probe,
+    running_batch_ids,
+)
 from buquet.clock import EPOCH
 from buquet.core import keys
-from buquet.core.backlog import likely_awaits_retry
-from buquet.core.index import PARK_AHEAD_BY
+from buquet.core.backlog import is_entry_of_submit, likely_awaits_retry
+from buquet.core.index import INDEXED_STATUSES, PARK_AHEAD_BY
 from buquet.core.model import TaskStatus
+from buquet.core.records import WorkerRecord
 from buquet.ledger.ledger import Ledger
-from buquet.store import PAGE, Listed
+from buquet.store import PAGE
 
-MAX_BATCHES_READ_UNFILTERED = 20
-"""If at most this many batches may match, all are read. With more, another listing first rules some
-of them out."""
+FEW_READS = 10
+"""Up to this many reads are made without asking whether a listing could spare them."""
 
 MAX_BATCHES_PROBED_FOR_CLAIMS = 100
-"""Up to this many batches that may have been started are read, to spare a bucket a walk over all
-its keys."""
+"""Up to this many batches that may have been started are read, to spare a large bucket a walk over
+all its keys."""
+
+# These stand for batch ids, in candidates that only mark a time.
+_JOURNAL_END = "journal end"
+_BACKLOG_START = "backlog start"
 
 
+@define(eq=False, slots=False)
 class ListedCandidates:
     """Lists keys to find the batches that may have matching tasks, last changed first.
 
     It yields them in groups. Each group costs requests, so a caller that reads ahead should not
     look beyond the current one. A batch may occur more than once.
-
-    Args:
-        ledger: for the reads that don't count toward the budget of `lister`.
-        new_read_ahead: makes the `ReadAhead` for the journal's records.
     """
 
-    def __init__(
-        self, ledger: Ledger, lister: KeyLister, new_read_ahead: Callable[[], ReadAhead]
-    ) -> None:
-        self._ledger = ledger
-        self._lister = lister
-        self._new_read_ahead = new_read_ahead
-        self._store = lister.store
-        self._wanted = lister.wanted
+    _ledger: Ledger
+    """Reads workers' records and probes batches. Neither counts toward the list's budget."""
+    _lister: KeyLister
+    _records_ahead: ReadAhead
+    _probed_ids: set[str] = field(factory=set, init=False)
+    """The batches of the index whose last change is known."""
+    _unwanted_ids: set[str] = field(factory=set, init=False)
+    """The batches that the journal shows to be of other types. An object's key shows no type."""
 
     def __iter__(self) -> Iterator[Iterable[CandidateBatch]]:
-        wanted = self._wanted
+        lister = self._lister
+        wanted = lister.wanted
         if wanted.retrying or (wanted.due_after and set(wanted.statuses) == {TaskStatus.PENDING}):
-            yield self._batches_not_yet_due()
+            yield self._not_yet_due()
         if wanted.has_only_started_tasks:
-            yield from self._claimed_batches()
-        elif self._ledger.journal:
-            yield from self._recent_batches_first()
-        elif all(status.is_final for status in wanted.statuses):
-            yield newest_first(self._lister.walk(keys.BATCHES))
-        else:
-            yield from self._all_batches(self._lister.index())
+            yield from self._started()
+            return
+        # The index comes first: a batch that leaves it later has a record and an object by then.
+        changed = self._changed_in_place() if self._ledger.journal else []
+        entries = self._entries()
+        if not self._wants_final:
+            yield _merged(changed, entries)
+            return
+        if self._ledger.journal and (start := whole_since(lister.store, self._workers)):
+            listed_at = lister.store.now()
+            earliest = max(start, earliest_write(wanted))
+            reader = JournalReader(lister.store, earliest, self._records_ahead)
+            with lister.meter.refunding():  # a walk over all keys may yet need these requests
+                yield _merged(changed, entries, self._recorded(reader), *self._ended(earliest))
+            is_whole = reader.has_reached_earliest and start <= earliest_write(wanted)
+            if is_whole and (rest := self._rest_of_index(listed_at)) is not None:
+                yield rest
+                return
+            self._unwanted_ids -= {each.batch_id for each in lister.index.entries}
+        objects = (each for each in lister.objects if each.batch_id not in self._unwanted_ids)
+        yield _merged(self._entries(), objects)
+        if self._wants_unfinished and lister.index.has_gap:  # a batch may have ended in between
+            yield newest_first(lister.walk(keys.BATCHES))
 
-    def _batches_not_yet_due(self) -> Iterator[CandidateBatch]:
+    @cached_property
+    def _workers(self) -> tuple[WorkerRecord, ...]:
+        return tuple(self._ledger.workers.all(threads=reading_threads(self._ledger.store)))
+
+    @property
+    def _wants_unfinished(self) -> bool:
+        return not all(status.is_final for status in self._lister.wanted.statuses)
+
+    @property
+    def _wants_final(self) -> bool:
+        return any(status.is_final for status in self._lister.wanted.statuses)
+
+    # --- the index
+
+    def _entries(self) -> Iterator[CandidateBatch]:
+        """Return the index, newest entry first, if unfinished tasks are wanted."""
+        if not self._wants_unfinished:
+            return iter(())
+        index = self._lister.index
+
+        def entries() -> Iterator[CandidateBatch]:
+            yield from (each for each in index.entries if each.modified >= index.complete_since)
+            if index.has_gap:
+                # A merge looks ahead, and would list the whole backlog before it is needed.
+                yield CandidateBatch(_BACKLOG_START, index.complete_since)
+                yield from self._lister.all_entries
+
+        return entries()
+
+    def _changed_in_place(self) -> list[CandidateBatch]:
+        """Find the unfinished batches that have likely changed since their entries were written."""
+        entries = [each.entry for each in self._lister.index.entries if each.entry]
+        batch_ids = {entry.batch_id for entry in entries}
+        if len(batch_ids) > FEW_READS and self._lister.is_small:
+            objects = self._objects_of(batch_ids)
+            if self._wants_final:
+                self._probed_ids = batch_ids
+                return objects
+            # Most are running, and would use up the budget of a page of pending tasks.
+            batch_ids = {
+                each.batch_id for each in objects[: MAX_PROBED_BATCHES - SMALL_BUCKET_PAGES]
+            }
+        elif len(batch_ids) > MAX_PROBED_BATCHES:
+            running = running_batch_ids(self._workers)
+            batch_ids = set(likely_started(entries, running, self._lister.store.now()))
+        self._probed_ids = batch_ids
+        return probe(self._ledger, batch_ids)
+
+    def _objects_of(self, batch_ids: Collection[str]) -> list[CandidateBatch]:
+        """Return those of some batches that have an object, by their last change."""
+        if len(batch_ids) > FEW_READS and self._lister.is_small:
+            return [each for each in self._lister.objects if each.batch_id in batch_ids]
+        return probe(self._ledger, batch_ids)
+
+    def _ended(self, earliest: datetime) -> list[Iterator[CandidateBatch]]:
+        """Return the indexes of ended tasks: a cancel or an expiry may leave an entry as it is."""
+        index = self._lister.index
+        has_unprobed = any(each.batch_id not in self._probed_ids for each in index.entries)
+        if not (has_unprobed or (index.has_gap and index.entries)):
+            return []
+        statuses = set(INDEXED_STATUSES).intersection(self._lister.wanted.statuses)
+        return [ended_batches(self._lister.store, each, earliest) for each in sorted(statuses)]
+
+    def _rest_of_index(self, journal_listed_at: datetime) -> list[CandidateBatch] | None:
+        """Return the batches that may match although their entries are older than `since`.
+
+        Return None if only a walk over all keys can tell, or if that takes fewer requests.
+        """
+        lister = self._lister
+        now = lister.store.now()
+        if not self._wants_unfinished and not lister.first_page_reaches(now):
+            return None
+        entries = lister.all_entries if lister.index.has_gap else lister.index.entries
+        rest = [
+            CandidateBatch(each.batch_id, each.modified, needs_object=True)
+            for each in entries
+            if each.batch_id not in self._probed_ids
+            and (self._wants_unfinished or (each.entry and may_be_started(each.entry, now)))
+        ]
+        if not lister.index.has_gap:
+            return rest
+        # The gap was listed after the journal, so a batch that ended in between is in neither.
+        earliest = journal_listed_at - MODIFIED_TIME_TOLERANCE
+        reader = JournalReader(lister.store, earliest, self._records_ahead)
+        ended = list(_merged(self._recorded(reader)))
+        return ended + rest if reader.has_reached_earliest else None
+
+    # --- the journal
+
+    def _recorded(self, reader: JournalReader) -> Iterator[CandidateBatch]:
+        """Yield the batches in the journal, and then mark the time at which its reading ended.
+
+        A task that recurs or retries has a record for each past change, so this ends early if a
+        walk over all keys is cheaper.
+        """
+        read_until = self._lister.store.latest()
+        seen_ids: set[str] = set()
+        requests = 0.0
+        for read_until, entries in reader:
+            for entry in entries:
+                seen_ids.add(entry.batch_id)
+                if self._lister.wanted.may_match(entry):
+                    yield CandidateBatch(entry.batch_id, read_until, needs_object=True)
+                elif is_entry_of_submit(entry):  # so a key has had no earlier task of another type
+                    self._unwanted_ids.add(entry.batch_id)
+            requests += 1 if len(entries) > 1 else 1 / PAGE  # a single entry is in its record's key
+            if not self._is_journal_useful(requests, len(seen_ids)):
+                break
+        end = reader.earliest if reader.has_reached_earliest else read_until
+        yield CandidateBatch(_JOURNAL_END, end)
+
+    def _is_journal_useful(self, requests: float, batch_count: int) -> bool:
+        if requests <= len(self._unwanted_ids) + FEW_READS:
+            return True
+        # A large bucket may take a request for each batch, so that its age makes no list slower.
+        return not self._lister.is_small and requests <= batch_count + self._lister.walk_requests
+
+    # --- tasks that would be hard to find among a backlog
+
+    def _not_yet_due(self) -> Iterator[CandidateBatch]:
         """Yield the batches whose entry is not due yet, newest first.
 
         These hold most scheduled and retrying tasks. The others share a batch with due tasks.
         """
-        now = self._store.now()
+        now = self._lister.store.now()
         listed = self._lister.walk(keys.READY, after=keys.ready_minute_prefix(keys.minute_of(now)))
         for candidate in newest_first(listed):
             if (
                 candidate.entry is not None
                 and candidate.entry.due > now.timestamp()
-                and self._wanted.retrying in (None, likely_awaits_retry(candidate.entry))
+                and self._lister.wanted.retrying in (None, likely_awaits_retry(candidate.entry))
             ):
                 yield candidate
 
-    def _recent_batches_first(self) -> Iterator[Iterable[CandidateBatch]]:
-        index = self._lister.index()
-        recent = RecentBatches(self._ledger, self._lister, index, self._new_read_ahead())
-        are_final = [status.is_final for status in self._wanted.statuses]
-        if not any(are_final):
-            yield recent.unfinished()
-            return
-        yield recent.changed()
-        if (rest := recent.rest()) is not None:
-            yield rest
-        elif all(are_final):
-            yield newest_first(self._lister.walk(keys.BATCHES))
-        else:
-            yield from self._all_batches(index)
-
-    def _all_batches(self, index: ListedIndex) -> Iterator[Iterable[CandidateBatch]]:
-        """Walk all keys. `index` comes first: a batch that finishes in between has an object."""
-        wants_final = any(status.is_final for status in self._wanted.statuses)
-        objects = self._lister.walk(keys.BATCHES) if wants_final else []
-        since = index.complete_since
-        yield newest_first(each for each in index.recent + objects if each.modified >= since)
-        if since > EPOCH:
-            entries = index.recent + self._lister.walk(keys.READY)
-            if wants_final:
-                objects += self._lister.walk(keys.BATCHES)
-            yield newest_first(entries + objects)
-
-    def _claimed_batches(self) -> Iterator[Iterable[CandidateBatch]]:
+    def _started(self) -> Iterator[Iterable[CandidateBatch]]:
         """Find unfinished batches that a worker has written: they have an entry and an object."""
-        first = self._store.list(keys.READY)
-        front = list(candidates_of(first, self._wanted))
-        if self._ledger.journal and (batch_ids := self._few_started(first, front)) is not None:
-            yield probe(self._ledger, batch_ids)
-            return
-        if len(first) < PAGE and len(front) <= MAX_BATCHES_READ_UNFILTERED:
-            yield newest_first(front)
-            return
-        first_objects = self._store.list(keys.BATCHES)
-        if len(first_objects) <= MAX_BATCHES_READ_UNFILTERED:
-            yield newest_first(candidates_of(first_objects, self._wanted))
-            return
-        if PAGE in (len(first), len(first_objects)) and not self._wanted.retrying:
-            yield self._likely_running(front)
-        # The entry of a running task is due, or parked.
-        latest = (
-            math.inf
-            if self._wanted.retrying
-            else (self._store.now() + 2 * PARK_AHEAD_BY).timestamp()
-        )
-        entries = (each.entry for each in self._lister.walk(keys.READY, first))
-        unfinished = {entry.batch_id for entry in entries if entry and entry.due <= latest}
-        objects = self._lister.walk(keys.BATCHES, first_objects)
-        yield newest_first(each for each in objects if each.batch_id in unfinished)
-
-    def _few_started(
-        self, first_page: list[Listed], front: list[CandidateBatch]
-    ) -> set[str] | None:
-        """Return the ids of all batches that may have been started; None if there are many."""
-        now = self._store.now()
-        parked_before = keys.ready_minute_prefix(keys.minute_of(now + 2 * PARK_AHEAD_BY) + 1)
-        if len(first_page) == PAGE and first_page[-1].key < parked_before:
-            return None
+        lister = self._lister
+        now = lister.store.now()
+        front = list(candidates_of(lister.first_entries, lister.wanted))
         batch_ids = {
             each.batch_id for each in front if each.entry and may_be_started(each.entry, now)
         }
-        return batch_ids if len(batch_ids) <= MAX_BATCHES_PROBED_FOR_CLAIMS else None
+        has_all = lister.first_page_reaches(now + 2 * PARK_AHEAD_BY)
+        if has_all and (len(batch_ids) <= MAX_BATCHES_PROBED_FOR_CLAIMS or lister.is_small):
+            yield self._objects_of(batch_ids)
+        elif len(lister.first_objects) <= 2 * FEW_READS:
+            yield lister.objects
+        else:
+            if not lister.wanted.retrying:
+                yield self._likely_running(front)
+            entries = (each.entry for each in lister.all_entries if each.entry)
+            batch_ids = {entry.batch_id for entry in entries if may_be_started(entry, now)}
+            yield [each for each in lister.objects if each.batch_id in batch_ids]
 
     def _likely_running(self, front: list[CandidateBatch]) -> Iterator[CandidateBatch]:
         """Yield the batches that probably have running tasks.
@@ -162,5 +266,12 @@ class ListedCandidates:
             for task_id in record.running:
                 yield CandidateBatch(keys.batch_id_of_task(task_id), EPOCH)
         # Since their heartbeats, workers have claimed from the front of the queue.
-        likely = sorted(front, key=attrgetter("entry.position"))[: MAX_BATCHES_READ_UNFILTERED // 2]
+        likely = sorted(front, key=attrgetter("entry.position"))[:FEW_READS]
         yield from (CandidateBatch(each.batch_id, EPOCH, each.entry) for each in likely)
+
+
+def _merged(*sources: Iterable[CandidateBatch]) -> Iterator[CandidateBatch]:
+    """Merge candidates by time, up to the end of the journal if that is among them."""
+    merged = heapq.merge(*sources, key=attrgetter("modified"), reverse=True)
+    before_end = takewhile(lambda each: each.batch_id != _JOURNAL_END, merged)
+    return (each for each in before_end if each.batch_id != _BACKLOG_START)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import heapq
 import logging
 import math
-import threading
 from collections.abc import Callable, Iterable, Iterator
 from datetime import datetime, timedelta
 from functools import lru_cache
@@ -16,12 +15,13 @@ from typing import cast
 from attrs import evolve
 
 from buquet.client.query import sql
+from buquet.client.query.budget import BudgetExhausted, MeteredStore
 from buquet.client.query.candidates import MODIFIED_TIME_TOLERANCE, CandidateBatch, KeyLister
 from buquet.client.query.listed import ListedCandidates
 from buquet.client.query.read_ahead import ReadAhead, read_each, reading_threads
-from buquet.client.query.recent import read_object
 from buquet.client.query.selection import Selection
 from buquet.client.query.sort_buffer import SortBuffer
+from buquet.client.query.started import read_object
 from buquet.clock import EPOCH
 from buquet.core import keys
 from buquet.core.index import ABANDONED_ENTRY_AGE, INDEXED_STATUSES
@@ -31,8 +31,8 @@ from buquet.core.timing import ended_at
 from buquet.errors import StoreAccessDenied
 from buquet.ledger.ledger import Ledger
 from buquet.ledger.reader import SINGLE_BATCH_ERRORS, Loaded
-from buquet.store import Listed, Store, Stored, walk
-from buquet.store.base import PAGE, SqlStore, StoreProxy
+from buquet.store import Store, walk
+from buquet.store.base import SqlStore
 
 logger = logging.getLogger("buquet.client.query.ended")  # users filter by this name
 
@@ -53,41 +53,6 @@ MAX_FIRST_PAGE_REQUESTS = 140
 """How many store requests the command line or dashboard may make for the first page of a task list,
 or for a quick count. Reads of workers' records and of the batches that they are busy with are
 extra."""
-
-READ_SHARE_OF_BUDGET = 0.38
-"""The fraction of a search's allowed requests that is reserved for reading batches rather than
-listing keys. It is doubled when pending tasks are wanted, since a batch that exists only in its
-first entry takes two reads."""
-
-
-class BudgetExhausted(Exception):
-    """Raised when a `MeteredStore` has used up its requests."""
-
-
-class MeteredStore(StoreProxy):
-    """Wraps a store, counts its reads, and raises `BudgetExhausted` after `most` of them."""
-
-    def __init__(self, store: Store, most: float = math.inf) -> None:
-        super().__init__(store)
-        self._most = most
-        self._lock = threading.Lock()
-        self.spent = 0
-
-    def get(self, key: str, *, unless: str | None = None) -> Stored | None:
-        """Read an object, as `Store.get` does."""
-        self._count_request()
-        return self._store.get(key, unless=unless)
-
-    def list(self, prefix: str, *, after: str = "", limit: int = PAGE) -> list[Listed]:
-        """List keys, as `Store.list` does."""
-        self._count_request()
-        return self._store.list(prefix, after=after, limit=limit)
-
-    def _count_request(self) -> None:
-        with self._lock:
-            if self.spent >= self._most:
-                raise BudgetExhausted
-            self.spent += 1
 
 
 class Search:
@@ -169,8 +134,8 @@ class Search:
             yield from self._matching(tasks, wanted)
             return
         held = SortBuffer(MAX_SORTED_BATCHES)
-        self._lister = KeyLister(store, wanted, self._pages_left)
-        listed = ListedCandidates(self._unmetered, self._lister, self._new_read_ahead)
+        self._lister = KeyLister(store, wanted, self._meter)
+        listed = ListedCandidates(self._unmetered, self._lister, self._new_read_ahead())
         precision = timedelta(seconds=1)
         try:
             for candidates in self._rounds(listed):
@@ -230,10 +195,6 @@ class Search:
     def _new_read_ahead(self, advance: Callable[[int], object] = lambda _: None) -> ReadAhead:
         threads = reading_threads(self._unmetered.store)
         return ReadAhead(threads, lambda: self._most - self._meter.spent, advance)
-
-    def _pages_left(self) -> float:
-        reads = 2 if TaskStatus.PENDING in self._wanted.statuses else 1
-        return self._most * (1 - reads * READ_SHARE_OF_BUDGET) - self._meter.spent
 
     def _matching(self, tasks: Iterable[Task], wanted: Selection) -> Iterator[Task]:
         for task in tasks:

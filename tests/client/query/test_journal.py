@@ -9,9 +9,18 @@ from functools import cache
 import pytest
 from attrs import evolve
 
-from buquet import BuquetError, PermanentError, RetryPolicy, StoreUnavailable, Sweeper, Worker
+from buquet import (
+    BuquetError,
+    PermanentError,
+    RescheduleError,
+    RetryPolicy,
+    StoreUnavailable,
+    Sweeper,
+    Worker,
+)
 from buquet.cli.commands.live import ChangeFeed, RequestBudget
 from buquet.client.query import candidates
+from buquet.client.query.candidates import SMALL_BUCKET_PAGES
 from buquet.client.query.report import report_on
 from buquet.core import keys
 from buquet.store import journal, walk
@@ -28,6 +37,14 @@ FINAL = ["completed", "failed", "cancelled", "expired", "archived"]
 @pytest.fixture(autouse=True)
 def small_pages(monkeypatch):
     shrink_pages(monkeypatch)
+    monkeypatch.setattr(candidates, "SMALL_BUCKET_PAGES", 0)  # every bucket counts as large
+
+
+@pytest.fixture(params=["small bucket", "large bucket"])
+def is_small(request, monkeypatch):
+    if request.param == "small bucket":
+        monkeypatch.setattr(candidates, "SMALL_BUCKET_PAGES", SMALL_BUCKET_PAGES)
+    return request.param == "small bucket"
 
 
 @pytest.fixture
@@ -40,6 +57,8 @@ def handle(input):
         raise PermanentError("no")
     if input == "retry":
         raise ValueError("again")
+    if input == "reschedule":
+        raise RescheduleError(30)
 
 
 def drain(queue):
@@ -158,6 +177,53 @@ def test_the_lists_of_the_dashboard_take_the_same_requests_at_any_age(query, fil
     assert_same_requests(open_list)
 
 
+@cache
+def after_repeats(minutes):
+    """Return a bucket in which tasks have retried, rescheduled, debounced and recurred."""
+    bucket = Bucket()
+    work_for(bucket, 60)
+    with bucket.queue() as queue:
+        queue.submit("mail", "retry", max_retries=1000, retry_policy=RetryPolicy(30, factor=1))
+        queue.submit("mail", "reschedule")
+        for minute in range(minutes):
+            queue.submit("mail", minute, unique="index", on_conflict="debounce", delay=HOUR)
+            for key in "ab":
+                queue.submit("sms", unique=key)
+            drain(queue)
+            bucket.clock.advance(minutes=1)
+    return bucket
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("is_small")
+@pytest.mark.parametrize("filters", [{}, {"status": "completed"}, {"task_type": "mail"}], ids=str)
+def test_ten_times_the_past_changes_add_few_requests(filters):
+    young, old = after_repeats(15), after_repeats(150)
+    for more in ({"limit": 50}, {"since": young.clock.now() - 5 * HOUR}):
+        requests = [bucket.assert_list(**filters, **more).total() for bucket in (young, old)]
+        assert requests[1] <= requests[0] + 3
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("is_small")
+def test_past_changes_leave_the_first_page_of_the_dashboard_full():
+    assert len(ids_on(look(after_repeats(150).queue(), "/tasks?status=completed"))) == 50
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_small", ["small bucket"], indirect=True)
+@pytest.mark.usefixtures("is_small")
+def test_in_a_small_bucket_a_list_takes_few_requests_more_than_without_a_journal(bucket):
+    work_for(bucket, 130)
+    bucket.queue().submit_many([("fax", None)] * 90, batch_size=1)
+
+    for filters in ({}, {"status": "completed"}, {"status": "pending"}, {"task_type": "rare"}):
+        for more in ({}, {"limit": 50}, {"since": bucket.clock.now() - DAY}):
+            plain_walk = bucket.assert_list(view={"keeps_journal": False}, **filters, **more)
+            assert bucket.assert_list(**filters, **more).total() <= plain_walk.total() + 25
+    assert bucket.assert_list(status="running").total() < 10
+
+
 def follow(queue, since, between_polls=()):
     """Return the changes that `tail` shows, while each of some acts comes between two polls."""
     acts = iter(between_polls)
@@ -242,12 +308,14 @@ def act_at_random(queue, chance, task_id):
         "ttl": chance.choice([None, None, 20]),
         "retry_policy": RetryPolicy(chance.choice([5, 9000])),
     }
-    inputs = chance.choices([None, None, "fail", "retry"], k=chance.choice([1, 1, 4]))
+    inputs = chance.choices([None, None, "fail", "retry", "reschedule"], k=chance.choice([1, 1, 4]))
     changes = ["cancel", "archive", "replay", "resubmit"]
     match chance.choice(["submit", "submit", "unique", "drain", "sweep", "schedule", *changes]):
         case "submit":
             return queue.submit_many([(task_type, each) for each in inputs], **options)
         case "unique":
+            options["on_conflict"] = chance.choice(["raise", "debounce"])
+            options["idempotency_scope"] = "all types"
             return [queue.submit(task_type, unique=chance.choice("ab"), **options)]
         case "drain":
             drain(queue)
@@ -273,7 +341,8 @@ def play(bucket, chance):
         bucket.clock.advance(seconds=chance.choice([0.3, 3, 70]))
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.usefixtures("is_small")
+@pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("scheduled", [0, 60], ids=["small index", "large index"])
 def test_lists_are_complete_and_in_order_whoever_has_changed_the_tasks(bucket, seed, scheduled):
     chance = random.Random(seed)
@@ -290,8 +359,12 @@ def test_lists_are_complete_and_in_order_whoever_has_changed_the_tasks(bucket, s
         bucket.assert_list(**filters, since=since)
     bucket.assert_list(status="pending", since=since)
     bucket.assert_list(status="archived", since=since)
+    for filters in ({"retrying": True}, {"status": "pending", "due_after": bucket.clock.now()}):
+        listed_ids = sorted(task.id for task in bucket.queue().list(**filters))
+        assert listed_ids == sorted(task.id for task in bucket.stored(**filters))
 
 
+@pytest.mark.usefixtures("is_small")
 @pytest.mark.parametrize(
     ("input", "filters"),
     [("retry", {"status": "pending"}), ("retry", {}), (None, {})],
@@ -364,6 +437,31 @@ def test_no_task_from_before_the_upgrade_is_missing(bucket):
     assert_recent_lists(bucket, since)
 
     work_for(bucket, 3)
+
+    assert_recent_lists(bucket, since)
+
+
+def test_the_first_page_of_the_dashboard_is_full_just_after_the_upgrade(bucket):
+    work_for(bucket, 130, keeps_journal=False)
+    work_for(bucket, 15)
+    queue = bucket.queue()
+
+    page = look(queue, "/tasks")
+
+    assert_same_tasks([queue.get(each) for each in ids_on(page)], bucket.stored(), 50)
+    assert "Only part of this queue was searched" not in page.text
+
+
+def test_a_full_sweep_moves_the_start_only_if_records_are_missing(bucket):
+    work_for(bucket, 5)
+    since, start = bucket.clock.now(), journal.read_start(bucket.store)
+    work_for(bucket, 5)
+    bucket.sweeper().sweep_once(full=True)
+    assert journal.read_start(bucket.store) == start
+
+    # As if another tool had copied the journal of a live bucket before its batches.
+    bucket.store.delete([record.key for record in records(bucket) if record.at > since])
+    bucket.sweeper().sweep_once(full=True)
 
     assert_recent_lists(bucket, since)
 
@@ -506,7 +604,8 @@ def test_records_that_a_lifecycle_rule_has_deleted_hide_nothing(bucket):
 
 
 @pytest.mark.parametrize("by", ["command", "sweeper"])
-def test_a_prune_leaves_no_older_record_and_hides_no_task_that_it_keeps(bucket, by):
+def test_a_prune_leaves_no_older_record_and_hides_no_task_that_it_keeps(bucket, by, monkeypatch):
+    monkeypatch.setattr("buquet.client.prune.KEYS_EXAMINED_PER_SWEEP", PAGE)  # fewer than all
     work_for(bucket, 80)
     cutoff = bucket.clock.now() - DAY
     young = [record for record in records(bucket) if record.at > cutoff]
