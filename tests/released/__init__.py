@@ -11,4 +11,5 @@ RELEASES = (
     "93a8907c",  # 0.4.0, format 3 with a doorbell and pauses of named queues
     "85f78b7e",  # 0.5.0, format 3 with cancel notes and the record of a copy
     "390e16cd",  # 0.6.0, format 3 with forgotten inputs, chosen queues and kept progress
+    "31cb4ca3",  # 0.7.0, format 3 with a journal, timed pauses and tenants
 )

@@ -72,6 +72,16 @@ def tasks_of_0_6():
     return {"Task halfway": queue.get(task.id), "Task without input": queue.cancel(task.id)}
 
 
+def values_of_0_7():
+    """Return a pause with an end, and a task of a tenant."""
+    queue = buquet.Queue(store.MemoryStore(testing.FakeClock()), by="ann@host")
+    tasks = buquet.Registry()
+    tasks.bind(queue)
+    row = tasks.task("row", fair="customer")(lambda customer: None)
+    queue.pause("sms", duration=60)
+    return {"Pause with an end": queue.paused()["sms"], "Task of a tenant": row.submit("acme")}
+
+
 def values_made_by_hand():
     now = testing.FakeClock().now()
     progress, ended = buquet.Progress(0.5, "half", now), buquet.Ended(now, completed=3)
@@ -106,11 +116,13 @@ def errors():
 
 
 def values():
-    """Return a value of each class that has values, by the name of the class, and more tasks."""
+    """Return a value of each class that has values, by the name of the class, and a few more."""
     made = (*values_of_a_queue(), *values_made_by_hand(), *errors())
     by_name = {type(each).__name__: each for each in made}
     if hasattr(buquet.Task, "declared_type"):
         by_name |= tasks_of_0_6()
+    if hasattr(buquet.Queue, "on_cancelled"):
+        by_name |= values_of_0_7()
     return by_name
 
 

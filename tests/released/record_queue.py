@@ -30,6 +30,7 @@ ids = {}
 OUTBOX = "buquet.contrib.django.outbox"
 has_outbox = find_spec("buquet.contrib") and find_spec(OUTBOX)
 is_0_6_or_later = hasattr(Task, "declared_type")
+is_0_7_or_later = hasattr(Queue, "on_cancelled")
 
 
 def submit(name, task_type="mail", padding="", **options):
@@ -317,6 +318,61 @@ def keep_progress():
     worker.drain()
 
 
+def pause_for_an_hour():
+    submit("paused for an hour", "sms")
+    queue.pause("sms", duration=timedelta(hours=1))
+
+
+def submit_for_tenants():
+    """Leave one customer's backlog, and after it a task of another customer."""
+    from buquet import Registry
+
+    tasks = Registry()
+    tasks.bind(queue)
+    row = tasks.task("row", fair="customer")(lambda customer: None)
+    backlog = queue.submit_many([row.prepare("acme")] * 6, batch_size=2)
+    ids.update({f"row {number} of acme": task.id for number, task in enumerate(backlog)})
+    ids["row of globex"] = row.using(delay=timedelta(seconds=5)).submit("globex").id
+
+
+def fill_a_bucket():
+    """Return the recording of a second queue, on moto, since only S3 keeps a journal."""
+    import boto3
+    from moto import mock_aws
+
+    with mock_aws():
+        client = boto3.client("s3", region_name="us-east-1")
+        client.create_bucket(Bucket="tasks")
+        bucket = Queue(open_store("s3://tasks", client=client), by="ann@host")
+        worker = Worker(bucket)
+        worker.task("mail")(mail)
+
+        def submit_mail(name):
+            return bucket.submit("mail", {"name": name}).id
+
+        submit_mail("before the journal")
+        worker.drain()
+        time.sleep(10)  # so that a list can ask for a time well after the journal's start
+        since = bucket.now()
+        for name in ("completed", "failed"):  # they share a record
+            submit_mail(name)
+        worker.drain()
+        bucket.cancel(submit_mail("cancelled"))  # its record has the entry in its key
+        submit_mail("pending")
+        bucket.close()
+
+        objects = {}
+        for listed in bucket.store.list(""):
+            stored = bucket.store.get(listed.key)
+            microseconds = round(listed.modified.timestamp() * 1e6)
+            objects[listed.key] = [stored.etag, microseconds, stored.body.decode()]
+        return {
+            "objects": objects,
+            "tasks": {task.input["name"]: plain(task) for task in bucket.list()},
+            "reported": plain({"now": bucket.store.latest(), "since": since}),
+        }
+
+
 def crash_halfway():
     """Leave what only a bucket can hold, since it has no transactions: entries without a use."""
 
@@ -348,8 +404,7 @@ def snapshot():
     }
 
 
-def main():
-    logging.disable()  # tasks fail on purpose
+def record():
     submit("expired", ttl_seconds=1)
     start_long_tasks()
     Sweeper(queue).sweep_once()
@@ -374,8 +429,18 @@ def main():
         forget_secrets()
         choose_queues()
         keep_progress()
+    bucket = {}
+    if is_0_7_or_later:
+        pause_for_an_hour()
+        submit_for_tenants()
+        bucket = {"bucket": fill_a_bucket()}
     crash_halfway()
-    text = dumps(snapshot() | outbox)
+    return snapshot() | outbox | bucket
+
+
+def main():
+    logging.disable()  # tasks fail on purpose
+    text = dumps(record())
     for folder in sorted(filter(None, sys.path), key=len, reverse=True):
         text = text.replace(f"{folder}{os.sep}", "")  # tracebacks would name this machine's paths
     sys.stdout.write(text)

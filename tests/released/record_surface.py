@@ -232,6 +232,7 @@ submit -t good -i 1 --ttl 1h
 submit -t good -i 1 --unique key
 submit -t good -i 2 --unique key
 submit -t good -i 1 --forget-input ended
+submit -t good -i 1 --header user=7
 submit -t good -i not-json
 submit-many lines.jsonl
 status COMPLETED
@@ -265,12 +266,15 @@ expire PENDING
 cancel --type later --dry-run
 cancel --type later
 resubmit FAILED
+resubmit COMPLETED --priority 1
 archive COMPLETED
 replay --status failed --dry-run
 resubmit --status failed
 archive --status cancelled
 pause later
 resume later
+pause fax --duration 1h
+resume fax
 schedule add yearly -t later --cron @yearly
 schedule list
 schedule show yearly

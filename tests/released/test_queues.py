@@ -6,7 +6,7 @@ Tasks go by the names that `record_queue.py` gave them.
 import sqlite3
 from collections import Counter
 from contextlib import closing
-from datetime import timedelta
+from datetime import datetime, timedelta
 from itertools import product
 from uuid import UUID
 
@@ -18,12 +18,14 @@ from django.test import modify_settings, override_settings
 from pydantic import BaseModel, Field
 
 from buquet import CannotReplay, Queue, Registry, Sweeper, TaskStatus, UniqueConflict, Worker
-from buquet.core.keys import DOORBELL, LAST_COPY
+from buquet.client.query.journal_reader import whole_since
+from buquet.core.keys import DOORBELL, LAST_COPY, READY, parse_entry
 from buquet.core.records import Control
-from buquet.store import MemoryStore, walk
+from buquet.store import MemoryStore, journal, walk
 from buquet.store.sqlite import SqliteStore
 from tests.released import RELEASES, restore, typed_app
 from tests.released.snapshots import LARGE, load, plain, without_additions
+from tests.support.helpers import work
 
 since_format_2 = pytest.mark.parametrize("release", RELEASES[1:])
 since_format_3 = pytest.mark.parametrize("release", RELEASES[2:])
@@ -31,6 +33,7 @@ since_0_3 = pytest.mark.parametrize("release", RELEASES[3:])
 since_0_4 = pytest.mark.parametrize("release", RELEASES[4:])
 since_0_5 = pytest.mark.parametrize("release", RELEASES[5:])
 since_0_6 = pytest.mark.parametrize("release", RELEASES[6:])
+since_0_7 = pytest.mark.parametrize("release", RELEASES[7:])
 # Four tests list, write conditionally and delete. The others show nothing more of a store.
 STORES = ["memory", "sqlite", "seaweed"]
 on_real_stores = pytest.mark.parametrize("old", STORES[1:], indirect=True)
@@ -309,7 +312,7 @@ def test_the_record_of_a_copy_tells_the_pauses_of_the_source_from_its_own(old):
 
     source_without_pauses.copy_to(old.queue)
 
-    assert old.queue.paused().keys() == {"fax", "queue post"}
+    assert old.queue.paused().keys() == old.reported["paused"].keys() - {"telex"}
     old.assert_runs("telex", {"copied"})
 
 
@@ -423,6 +426,68 @@ def test_the_tasks_of_its_dead_worker_resume_from_their_published_progress(old):
         "running": "half",
         "parked": "half",
     }
+
+
+@since_0_7
+def test_a_timed_pause_ends_on_time(old):
+    old.clock.advance(minutes=59, seconds=59)
+    old.assert_runs("sms", set())
+
+    old.clock.advance(seconds=1)
+    old.assert_runs("sms", {"paused for an hour"})
+
+
+@since_0_7
+def test_its_tenants_keep_their_labels_and_take_turns(old):
+    def labels():
+        return {parse_entry(key).tenant for key in old.stored_keys() if is_row_entry(key)}
+
+    def is_row_entry(key):
+        return key.startswith(READY) and key != DOORBELL and parse_entry(key).task_type == "row"
+
+    tasks, customers = Registry(), []
+
+    @tasks.task("row", fair="customer")
+    def row(customer):
+        customers.append(customer)
+
+    worker = Worker(old.queue, tasks, threads=1, check=False)
+    recorded_labels = labels()
+    row.submit("acme")
+    assert labels() == recorded_labels
+
+    old.clock.advance(seconds=5)
+    work(worker)
+
+    assert Counter(customers) == {"acme": 7, "globex": 1}
+    assert "globex" in customers[:2]
+
+
+@since_0_7
+def test_its_journal_is_whole_and_is_continued(release, moto):
+    recorded = load("queues", release)["bucket"]
+    since = datetime.fromisoformat(recorded["reported"]["since"])
+    with closing(restore.in_bucket(recorded, restore.clock_of(recorded), moto)) as store:
+        old = OldQueue(recorded, store)
+        old.assert_unchanged()
+        old.clock.advance(seconds=1)
+
+        old.assert_runs("mail", {"pending"})
+
+        assert whole_since(store, old.queue.workers()) < since
+        name_by_batch = {task["batch_id"]: name for name, task in old.tasks.items()}
+        records = []
+        for listed in store.list(journal.JOURNAL):
+            entries = journal.read_entries(store, journal.parse_record_key(listed.key))
+            records.append({name_by_batch[parse_entry(key).batch_id] for key in entries})
+        assert records == [
+            {"pending"},
+            {"cancelled"},
+            {"completed", "failed"},
+            {"before the journal"},
+        ]
+        recent = {task.input["name"] for task in old.queue.list(since=since)}
+        assert recent == old.tasks.keys() - {"before the journal"}
 
 
 @pytest.fixture

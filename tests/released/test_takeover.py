@@ -32,8 +32,7 @@ def work(input, context):
 
 worker.task("plain")(work)
 worker.task("limited", limit=Limit("slots", concurrency=2))(work)
-fairness = {"fair": lambda input: input} if "KNOWS_FAIR" in os.environ else {}
-worker.task("row", **fairness)(work)
+worker.task("row", fair=lambda input: input)(work)
 
 def submit():
     tasks = [
@@ -74,13 +73,13 @@ def test_a_killed_workers_tasks_end_once_on_the_other_version(tmp_path, request,
         place = {"BUQUET_URL": server.url(), "BUQUET_ENDPOINT_URL": server.endpoint}
         options = {"endpoint_url": server.endpoint}
     old = os.environ | place | {"PYTHONPATH": str(released_package(RELEASES[-1]))}
-    new = os.environ | place | {"PYTHONPATH": str(ROOT), "KNOWS_FAIR": "1"}
+    new = os.environ | place | {"PYTHONPATH": str(ROOT)}
     killed, survivor = [old, new][::order]
     ids = sorted({*call(killed, "submit"), *call(survivor, "submit")})
     with connect(place["BUQUET_URL"], **options) as queue:
         entries = [keys.parse_entry(each.key) for each in queue.store.list(keys.READY)]
     tenants = {entry.tenant for entry in entries if entry and entry.tenant}
-    assert len(tenants) == 2, "The new producer must have labelled its rows."
+    assert len(tenants) == 2, "Both producers must give a tenant the same label."
 
     with worker_process(killed | {"HANGS": "1"}, "app:worker", folder=tmp_path) as process:
         await_true(lambda: len(begun()) == 8, 60)
