@@ -99,6 +99,24 @@ def check_update_needs_object(store: Store) -> None:
     _run_with_retries(store, _check_update_of_missing)
 
 
+def lists_past_deleted_keys(store: Store) -> bool:
+    """Return whether a listing finds a key that follows more deleted keys than its limit.
+
+    In a bucket with versions, SeaweedFS 4.18 counts delete markers toward the limit, and then
+    reports the end of the listing.
+    """
+    prefix = f"{PREFIX}{secrets.token_hex(8)}-"
+    *deleted_keys, kept_key = (f"{prefix}{number}" for number in range(4))
+    for key in deleted_keys:
+        store.put(key, b"1")
+        store.delete([key])
+    store.put(kept_key, b"1")
+    try:
+        return [listed.key for listed in store.list(prefix, limit=1)] == [kept_key]
+    finally:
+        store.delete([kept_key])
+
+
 def _check_races(store: Store, key: str) -> None:
     etag = _put(store, key, b"1", if_match=None)
     for _ in range(UPDATE_RACES):

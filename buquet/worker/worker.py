@@ -34,6 +34,7 @@ from buquet.handlers.handler import Handler, HandlerOptions
 from buquet.handlers.hooks import Hook, HookDecorators, TaskHooks, hooks_of, name_of, register
 from buquet.ledger.worker_records import host_name
 from buquet.store.check import check_store
+from buquet.store.s3 import S3Store
 from buquet.worker.background import Background
 from buquet.worker.drain.drain import Drain
 from buquet.worker.execute.isolation.blueprint import WorkerParts
@@ -393,7 +394,9 @@ class Worker(HookDecorators):
             try:
                 if retry_until_available(self._check_store, clock, self._stop, ends_at):
                     self.declare_schedules()
-                    if not burst:  # which checks when it has the turn to prune
+                    # Cron would mail these for each burst, which checks when it is to prune.
+                    if not burst:
+                        self._warn_of_versions()
                         self._warn_if_unable_to_prune()
                     with self._stopping_on_signals():
                         return self._new_run(burst=burst, ends_at=ends_at).work(self._stop)
@@ -498,6 +501,16 @@ class Worker(HookDecorators):
         if self.settings.check and not self._has_checked_store:
             check_store(self.queue.store)
             self._has_checked_store = True
+
+    def _warn_of_versions(self) -> None:
+        store = self.queue.store
+        if isinstance(store, S3Store) and store.has_left_delete_marker:  # in `check_store`
+            logger.warning(
+                "The bucket %r keeps versions, so each task leaves old versions and delete "
+                "markers, which can slow down listings or hide tasks. Prefer a bucket without "
+                "versions, or check this one with buquet doctor.",
+                store.bucket,
+            )
 
     def _warn_if_unable_to_prune(self) -> None:
         if self.settings.check and self.settings.prune_after:

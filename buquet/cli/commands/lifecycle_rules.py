@@ -30,8 +30,8 @@ LARGEST_OBJECT_BYTES = MAX_PAYLOAD_BYTES
 """The size of a queue's largest object. Lifecycle rules for larger objects don't affect it."""
 
 MAX_VERSION_DAYS = 7
-"""How long old versions may stay. The doorbell gets up to 24,000 a day, and AWS throttles a bucket
-in which an object has millions."""
+"""How long old versions may stay. A shared limit gets up to 214,000 a day, and AWS throttles a
+bucket in which an object has millions."""
 
 ARCHIVE_CLASSES = ("GLACIER", "DEEP_ARCHIVE")
 """The storage classes whose objects can't be read until they are restored."""

@@ -23,6 +23,7 @@ from buquet.store.check import (
     check_races,
     check_store,
     check_update_needs_object,
+    lists_past_deleted_keys,
 )
 from buquet.store.s3 import S3Store
 from buquet.store.s3.store import read_settings
@@ -91,6 +92,18 @@ def _check_required_features(store: Store) -> Iterator[Finding]:
     yield Finding(Level.OK, "conditional writes", "The store supports them.")
     if isinstance(store, S3Store):
         yield from _check_conditional_deletes(store)
+        if store.has_left_delete_marker:
+            yield _check_listings(store)
+
+
+def _check_listings(store: Store) -> Finding:
+    if lists_past_deleted_keys(store):
+        return Finding(Level.OK, "listings", "They get past delete markers.")
+    text = (
+        "The store ends a listing early at delete markers, so waiting tasks may neither run nor "
+        "expire. Use a bucket that has never had versions, or a newer version of the store."
+    )
+    return Finding(Level.FAIL, "listings", text)
 
 
 def _check_conditional_deletes(store: Store) -> Iterator[Finding]:
@@ -215,8 +228,9 @@ def _check_bucket_settings(store: S3Store) -> Iterator[Finding]:
         yield Finding(Level.WARN, "bucket settings", text)
     rules = None if found.rules is None else LifecycleRules(found.rules, store.prefix)
     if found.versioning is not None:
-        fault = _bucket_versioning_warning(found.versioning, rules)
-        yield ok_or_problem("versions", fault, "No old versions or delete markers pile up.")
+        yield _check_versions(found.versioning, rules)
+    elif store.has_left_delete_marker:  # in the check of permissions
+        yield _check_versions("Enabled", rules)
     if rules is not None:
         failures = " ".join(rules.failure_messages())
         fault = failures or " ".join(rules.warnings())
@@ -224,12 +238,15 @@ def _check_bucket_settings(store: S3Store) -> Iterator[Finding]:
         yield ok_or_problem("lifecycle", fault, "No rule harms this queue.", level)
 
 
-def _bucket_versioning_warning(versioning: str, rules: LifecycleRules | None) -> str:
+def _check_versions(versioning: str, rules: LifecycleRules | None) -> Finding:
     if versioning not in ("Enabled", "Suspended"):
-        return ""
+        return Finding(Level.OK, "versions", "No old versions or delete markers pile up.")
     if rules is None:
-        return (
+        text = (
             "The bucket has versions, and its lifecycle rules could not be read. Check that they "
-            "remove noncurrent versions and expired delete markers."
+            "remove noncurrent versions and expired delete markers, or use a bucket without "
+            "versions."
         )
-    return " ".join(rules.versioning_warnings(versioning))
+        return Finding(Level.WARN, "versions", text)
+    fine = "Rules remove old versions and delete markers, unless Object Lock retains the versions."
+    return ok_or_problem("versions", " ".join(rules.versioning_warnings(versioning)), fine)

@@ -157,6 +157,9 @@ _KIND_BY_CODE = {code: kind for kind in ErrorKind for code in kind.value.codes.s
 _BAD_SETTINGS_PATTERN = re.compile(r"CERTIFICATE|WRONG_VERSION_NUMBER|\[Errno 2\]|Failed to parse")
 """Matches the HTTP client's errors for settings with which it can't even connect."""
 
+_TIMEOUT_PATTERN = re.compile(r"Read timeout|RequestTimeout|Gateway ?Time-?out")
+"""Matches the errors of a request that has reached the store, and has taken too long there."""
+
 
 def classify(error: Exception, *, is_sent: bool = False) -> ErrorKind:
     """Classify an exception from boto3. If the request `is_sent`, it may have taken effect."""
@@ -199,7 +202,13 @@ def to_store_error(
     `unclear` is the error class for a write that may have taken effect.
     """
     detail = message_of(error) or repr(error)
-    translated = kind.value.error_class(f"The {bucket} {kind.value.message.format(detail)}")
+    message = f"The {bucket} {kind.value.message.format(detail)}"
+    if feature == "list_objects_v2" and _TIMEOUT_PATTERN.search(detail):
+        message += (
+            " If the bucket has versions, its delete markers may slow down listings: remove them "
+            "with a lifecycle rule, or use a bucket without versions."
+        )
+    translated = kind.value.error_class(message)
     if unclear:
         translated = unclear(
             f"The {bucket} gave no clear response to a write, which may or may not have taken "

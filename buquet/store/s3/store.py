@@ -120,6 +120,9 @@ class S3Store(Store, Forkable):
         self._wants_bare_etags: dict[str, bool] = {}
         """Whether the store needs etags without quotes, by operation, once an `If-Match` has
         succeeded."""
+        self.has_left_delete_marker = False
+        """Whether a delete has shown that the bucket has versions. That takes no permission. The
+        version id of a write would not tell, since R2 sends one without keeping versions."""
         self._new_client = partial(
             S3Client,
             clock=self.clock,
@@ -362,6 +365,14 @@ class S3Store(Store, Forkable):
             )
         return timer
 
+    def _send(
+        self, operation: str, params: dict[str, Any], timer: RetryTimer, *, can_resend: bool
+    ) -> Any:
+        response = self._client.send(operation, params, timer.timeout(), can_resend=can_resend)
+        if response.get("DeleteMarker"):
+            self.has_left_delete_marker = True
+        return response
+
     def _request(
         self, operation: str, params: dict[str, Any], *, expected: Sequence[ErrorKind] = ()
     ) -> Any:
@@ -379,7 +390,7 @@ class S3Store(Store, Forkable):
         unclear: type[StoreUnclear] | None = None
         while True:
             try:
-                return self._client.send(operation, params, timer.timeout(), can_resend=can_resend)
+                return self._send(operation, params, timer, can_resend=can_resend)
             except StoreError as error:  # malformed credentials: the next call may find others
                 self._client.renew_credentials()
                 if unclear:

@@ -258,7 +258,7 @@ ONLY_LARGE = "<Filter><ObjectSizeGreaterThan>1000</ObjectSizeGreaterThan></Filte
         ([MARKERS, on("tasks/", VERSIONS)], "versions", "warn .*old versions.*ready/"),
         ([MARKERS, on("ready/2", VERSIONS)], "versions", "warn .*old versions.*ready/"),
         ([MARKERS, KEEPS_FIVE], "versions", "warn .*old versions"),
-        ([MARKERS, VERSIONS.replace("1", "7")], "versions", "ok"),
+        ([MARKERS, VERSIONS.replace("1", "7")], "versions", "ok .*unless Object Lock"),
         ([MARKERS, VERSIONS.replace("1", "8")], "versions", "warn .*old versions .*week"),
         ([MARKERS, VERSIONS.replace("1", "365"), on("", VERSIONS)], "versions", "ok"),
         ([MARKERS, ONLY_LARGE + VERSIONS], "versions", "warn .*old versions"),
