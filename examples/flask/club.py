@@ -85,6 +85,7 @@ def create_app():
     app = Flask(__name__)
     app.config.from_mapping(SECRET_KEY="only to try this out", MAIL="mail")
     app.config["BUQUET_URL"] = "sqlite:///queue.db"  # or s3://my-bucket
+    app.config["BUQUET_GIVE_UP_AFTER"] = 5  # seconds that a request waits for the store
     app.config["SQLALCHEMY_DATABASE_URI"] = "sqlite:///club.db"
     buquet.init_app(app)
     db.init_app(app)

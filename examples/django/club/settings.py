@@ -19,7 +19,10 @@ INSTALLED_APPS = [
 TASKS = {  # for buquet
     "default": {
         "BACKEND": "buquet.contrib.django.backend.BuquetBackend",
-        "OPTIONS": {"max_retries": 15},  # for hours, to outlast an outage
+        "OPTIONS": {
+            "max_retries": 15,  # for hours, to outlast an outage
+            "give_up_after": 5,  # seconds that a request waits for the store
+        },
     }
 }
 MIDDLEWARE = [
