@@ -36,7 +36,15 @@ since_0_6 = pytest.mark.parametrize("release", RELEASES[6:])
 since_0_7 = pytest.mark.parametrize("release", RELEASES[7:])
 # Four tests list, write conditionally and delete. The others show nothing more of a store.
 STORES = ["memory", "sqlite", "seaweed"]
-on_real_stores = pytest.mark.parametrize("old", STORES[1:], indirect=True)
+
+
+def on_stores(stores, releases=RELEASES, also=()):
+    # A server is costly, and the queue of 0.7 has all that the one of 0.6 has, in the same format.
+    pairs = [pair for pair in product(releases, stores) if pair != ("390e16cd", "seaweed")]
+    return pytest.mark.parametrize(("release", "old"), [*pairs, *also], indirect=["old"])
+
+
+on_real_stores = on_stores(STORES[1:])
 
 DUE = {"pending", "urgent", "unhurried", "deadline", "large pending", "batch 1", "batch 2"}
 DUE |= {"failed and replayed", "unique", "unique by input", "rung"}
@@ -121,7 +129,7 @@ def test_it_is_copied_whole(old):
     old.assert_runs("mail", DUE)
 
 
-@pytest.mark.parametrize("old", STORES, indirect=True)
+@on_stores(STORES)
 def test_it_is_read_listed_and_counted_as_the_release_left_it(old):
     tasks = old.tasks.values()
 
@@ -160,9 +168,7 @@ def state_of(task, now):
     return task["status"]
 
 
-@pytest.mark.parametrize(
-    ("release", "old"), [*product(RELEASES, STORES), (RELEASES[0], "moto")], indirect=["old"]
-)
+@on_stores(STORES, also=[(RELEASES[0], "moto")])
 def test_each_unfinished_task_runs_when_its_time_has_come(old):
     old.assert_runs("mail", DUE)
     old.assert_runs("video", set())  # their worker's lease still holds
@@ -346,8 +352,7 @@ def test_a_forgotten_input_stays_forgotten_and_a_kept_one_is_replayed(old):
     assert old.get("failed and kept").is_input_forgotten
 
 
-@since_0_6
-@on_real_stores
+@on_stores(STORES[1:], RELEASES[6:])
 def test_unfinished_tasks_get_their_inputs_and_then_forget_them(old):
     def payloads():
         return [key for key in old.stored_keys() if f"payloads/{old.id('large to forget')}" in key]
