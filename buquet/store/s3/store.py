@@ -197,15 +197,25 @@ class S3Store(Store, Forkable):
 
     def delete(self, keys: Iterable[str]) -> None:
         """Delete objects in bulk; missing ones are fine."""
-        objects = [{"Key": self.prefix + key} for key in keys]
-        if len(objects) <= MAX_KEYS_DELETED_ONE_BY_ONE:
-            for params in objects:
-                self._request("delete_object", params, expected=[ErrorKind.NO_SUCH_KEY])
+        full_keys = [self.prefix + key for key in keys]
+        if len(full_keys) <= MAX_KEYS_DELETED_ONE_BY_ONE:
+            self._delete_one_by_one(full_keys)
             return
-        for begin in range(0, len(objects), MAX_KEYS_PER_DELETE):
-            bulk = {"Objects": objects[begin : begin + MAX_KEYS_PER_DELETE], "Quiet": True}
-            response = self._request("delete_objects", {"Delete": bulk})
-            self._raise_for_undeleted(response.get("Errors", []))
+        for begin in range(0, len(full_keys), MAX_KEYS_PER_DELETE):
+            self._delete_in_bulk(full_keys[begin : begin + MAX_KEYS_PER_DELETE])
+
+    def _delete_one_by_one(self, full_keys: Iterable[str]) -> None:
+        for key in full_keys:
+            self._request("delete_object", {"Key": key}, expected=[ErrorKind.NO_SUCH_KEY])
+
+    def _delete_in_bulk(self, full_keys: Sequence[str]) -> None:
+        """Send one DeleteObjects. Keys that fail in it get requests of their own, with retries."""
+        bulk = {"Objects": [{"Key": key} for key in full_keys], "Quiet": True}
+        errors = self._request("delete_objects", {"Delete": bulk}).get("Errors", [])
+        failed_keys = [error.get("Key") for error in errors if error.get("Code") != "NoSuchKey"]
+        # An error that names none of the keys may be about any of them.
+        are_known = set(failed_keys) <= set(full_keys)
+        self._delete_one_by_one(failed_keys if are_known else full_keys)
 
     def delete_if(self, key: str, etag: str) -> bool:
         """Delete an object if it has this etag; return whether that was so."""
@@ -400,16 +410,6 @@ class S3Store(Store, Forkable):
                     feature = "conditional writes" if is_conditional else operation
                     place = self._describe()
                     raise to_store_error(error, kind, place, feature, unclear=unclear) from error
-
-    def _raise_for_undeleted(self, undeleted: Sequence[Any]) -> None:
-        """Raise the error of the first key that a bulk delete has not deleted."""
-        from botocore.exceptions import ClientError
-
-        for failure in undeleted:
-            error = ClientError({"Error": failure}, "DeleteObjects")
-            kind = classify(error)
-            if kind is not ErrorKind.NO_SUCH_KEY:
-                raise to_store_error(error, kind, self._describe(), "delete_objects") from error
 
     def _describe(self) -> str:
         return f"bucket {self.bucket!r} ({self._client.describe_endpoint()})"
