@@ -23,9 +23,10 @@ short, because other workers still list and read them meanwhile."""
 SOLO_ENTRY_DELETE_DELAY_SECONDS = 1.0
 """How long a worker without peers collects the entries of finished batches before deleting them."""
 
-MAX_ENTRY_DELETE_DELAY_SECONDS = 5.0
+MAX_ENTRY_DELETE_DELAY_SECONDS = 4.0
 """The entry of a long task waits for half of the task's run time, up to this. Long tasks end far
-apart, so each would otherwise pay for a record of its own in the journal."""
+apart, so each would otherwise pay for a record of its own in the journal. It is shorter than the
+store's own delay, after which a poll or a claim would make the delete, and wait for it."""
 
 MAX_DELAYED_ENTRIES = 4
 """How many entries may wait that long. Estimated counts take them for waiting tasks."""
@@ -41,8 +42,8 @@ class Chores:
 
     _context: ClaimContext
     delete_entries_at: float = field(default=math.inf, init=False)
-    _delayed_entries: int = field(default=0, init=False)
     """When to delete the index entries that commits have made obsolete, in monotonic seconds."""
+    _delayed_entries: int = field(default=0, init=False)
 
     def do(self, chore: Chore, *, may_claim: bool = False) -> None:
         """Do a chore. Only a pool thread may claim the tasks that the chore unblocks."""
@@ -72,7 +73,7 @@ class Chores:
         return write.has_begun
 
     def schedule_deletes(self, commit: Commit, *, has_peers: bool) -> None:
-        """Have the poll loop soon delete the index entries that a commit has made obsolete."""
+        """Plan the deletion of the index entries that a commit has made obsolete."""
         seconds = ENTRY_DELETE_DELAY_SECONDS if has_peers else SOLO_ENTRY_DELETE_DELAY_SECONDS
         ran = next((timing.ran(task, commit.at) for task, _ in commit.revisions), None)
         self._delayed_entries += 1
@@ -84,15 +85,22 @@ class Chores:
         self._context.dispatcher.timer.wake(seconds)
 
     def do_overdue(self, now: float) -> None:
-        """Do a chore that no pool thread has taken in time, and the deletes that are due."""
+        """Do a chore that no pool thread has taken in time, and start the deletes that are due."""
         context = self._context
         if chore := context.dispatcher.take_chore(due_by=now - MAX_CHORE_WAIT_SECONDS):
             self.do(chore)
         if self.delete_entries_at <= now:
             self.delete_entries_at = math.inf
             self._delayed_entries = 0
-            with suppress(BuquetError):  # the next reader deletes them
-                context.ledger.store.flush()
+            self.start_deletes()
+
+    def start_deletes(self) -> None:
+        """Delete the obsolete entries in a new thread, so that a stalled request delays no task."""
+        self._context.start_delete_thread(self._delete_entries)
+
+    def _delete_entries(self) -> None:
+        with suppress(BuquetError):  # the next reader deletes them
+            self._context.ledger.store.flush()
 
     def finish(self) -> None:
         """Do the chores that a stopping worker has left, and give back its slots."""

@@ -48,6 +48,7 @@ class Expiry:
     """Tells whether a task type has hooks for its expiry."""
     _record: WorkerRecord
     """The worker's record as it was when the run started."""
+    _start_deletes: Callable[[], None]
     _next_deadline_by_entry: dict[str, float] = field(factory=dict, init=False)
     """The next deadline in each batch that was just read, by the key of its entry."""
     _fleet: tuple[WorkerRecord, ...] = field(default=(), init=False)
@@ -76,7 +77,7 @@ class Expiry:
             LOCAL_STORE_EXPIRY_THREADS if store.shares_commits else REMOTE_STORE_EXPIRY_THREADS
         )
         list(act_on_each(self._expire_entry, late, name="expiry", threads=threads))
-        store.flush()  # so that the next worker in line need not read them
+        self._start_deletes()  # so that the next worker in line need not read them
 
     def _read_fleet(self) -> None:
         """Read all workers' records, unless the cached ones are recent.

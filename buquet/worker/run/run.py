@@ -104,6 +104,8 @@ class Run:
             ends_at=self._ends_at,
         )
         self.timer = self.dispatcher.timer
+        grace_ends_by = self._ends_at + settings.grace.total_seconds()
+        self.threads = Threads(ledger.store.clock, self.timer, grace_ends_by)
         poll_max = None if self._burst else settings.poll_max.total_seconds()
         record = evolve(first_record(self._queue, settings, full_registry), poll_max=poll_max)
         has_hooks = self._queue.reporter.has_expiry_hooks
@@ -118,6 +120,7 @@ class Run:
             record=record,
             is_left_to_expiry_thread=lambda task_type: sweeps and has_hooks(task_type),
             on_write_error=self._recheck_store,
+            start_delete_thread=self.threads.start_delete,
             is_burst=self._burst,
         )
         self.claims = Claims(self._context)
@@ -137,9 +140,6 @@ class Run:
         ledger = self._ledger
         record = self._context.record
         clock = ledger.store.clock
-        self.threads = Threads(
-            clock, self.timer, self._ends_at + self._settings.grace.total_seconds()
-        )
         self.heartbeat = Heartbeat(ledger, record, self.lease, self.claims, self._recheck_store)
         self.registration = Registration(
             queue, self._settings, hooks, self.heartbeat, keeps_postponed=self._burst
@@ -158,7 +158,12 @@ class Run:
         self._hook_threads = HookThreads(clock)
         self._stop_sweeps = clock.event()
         self._expiry = Expiry(
-            ledger, self.dispatcher, self._hook_threads, queue.reporter.has_expiry_hooks, record
+            ledger,
+            self.dispatcher,
+            self._hook_threads,
+            queue.reporter.has_expiry_hooks,
+            record,
+            self.claims.chores.start_deletes,
         )
         self.stopper = Stopper(
             queue=queue,

@@ -22,7 +22,7 @@ class Group(Enum):
 
     POOL = "pool"
     SWEEPS = "sweeps"
-    """The sweeper, the expiry thread, and scans."""
+    """The sweeper, the expiry thread, scans, and the deletion of old entries."""
     HOOKS = "hooks"
     GUARDS = "guards"
     """The heartbeat and the watchdog."""
@@ -89,6 +89,10 @@ class Threads:
     def start_scan(self, scan: Callable[[], None]) -> None:
         """Run a scan in the background."""
         self.start_or_call(Group.SWEEPS, scan, "scan")
+
+    def start_delete(self, delete: Callable[[], None]) -> None:
+        """Delete old entries in the background."""
+        self.start_or_call(Group.SWEEPS, delete, "delete")
 
     def replace_lost_thread(self, serve: Callable[[], None]) -> None:
         """Count a thread of the pool as lost, and start another in its place.
