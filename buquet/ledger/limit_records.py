@@ -56,5 +56,6 @@ class LimitRecords:
             for holder in record.holders
             if now < holder.until
             or slots.worker_renews_slots(key, self._workers.read(holder.worker_id), now)
+            or now < self._workers.extension_end(holder.worker_id)
         )
         return evolve(record, holders=tuple(valid))

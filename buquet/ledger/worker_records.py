@@ -7,7 +7,7 @@ import logging
 import os
 import re
 import socket
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from datetime import datetime, timedelta
 
 from attrs import define, field
@@ -36,6 +36,9 @@ GONE_IF_SILENT_FOR = timedelta(minutes=10)
 MAX_TRIES = 5
 """How often a worker tries to write its own record if the conditional write keeps conflicting."""
 
+LeaseExtension = Callable[[str], datetime]
+"""Given a worker whose lease has lapsed, returns until when it still counts as alive."""
+
 
 @define(eq=False)
 class WorkerRecords:
@@ -43,6 +46,9 @@ class WorkerRecords:
 
     _store: Store
     _tries: PacedTries
+    extensions: dict[object, LeaseExtension] = field(factory=dict, init=False)
+    """The extensions that this process gives to lapsed leases, by the worker or sweeper that asks
+    for each. In an outage of the store all leases lapse, although their workers are alive."""
     _leases: dict[str, tuple[datetime, datetime]] = field(factory=dict)
     _lapsed: dict[str, WorkerRecord] = field(factory=dict)
     """The records in which `leases` has found a lapsed lease, by worker id."""
@@ -149,6 +155,16 @@ class WorkerRecords:
             if worker
         }
 
+    def extension_end(self, worker_id: str) -> datetime:
+        """Return until when a worker keeps its tasks and slots, although its lease has lapsed."""
+        extensions = self.extensions.copy().values()  # another thread may add or remove one
+        return max((extension(worker_id) for extension in extensions), default=EPOCH)
+
+    def has_cached_lease(self, worker_id: str, now: datetime) -> bool:
+        """Return whether `leases` has found a lease, or an extension, that lasts beyond `now`."""
+        until, _ = self._leases.get(worker_id, (EPOCH, EPOCH))
+        return until > now
+
     def last_report(self, task: Task) -> Progress | None:
         """Return the progress of an attempt that `leases` has shown to be lost, with no request."""
         record = self._lapsed.get(task.worker_id or "")
@@ -165,6 +181,8 @@ class WorkerRecords:
         if until <= now and not is_cached:
             record = self.read(worker_id)
             until = record.lease_expires_at if record else EPOCH
+            if until <= now:
+                until = max(until, self.extension_end(worker_id))
             if len(self._leases) > 1000:
                 self._leases.clear()
                 self._lapsed.clear()

@@ -210,7 +210,8 @@ class Sweeper:
             # Once its record is gone, nothing else tells lists that the journal lacks its tasks.
             if self._ledger.journal and not record.keeps_journal:
                 self._ledger.journal.move_start(record.lease_expires_at)
-            if now - record.lease_expires_at > DEAD_WORKER_RETENTION:
+            is_old = now - record.lease_expires_at > DEAD_WORKER_RETENTION
+            if is_old and not self._has_kept_its_tasks(record):
                 self._ledger.workers.forget(record.id)
                 report.tidied += 1
 
@@ -388,7 +389,15 @@ class Sweeper:
         for done in self._visit_each(self._settle_dead_workers_batch, sorted(lost)):
             report.add(done)
         if not (report.errors or self._should_stop()):
-            self._recovered = {record.id: record.lease_expires_at for record in lapsed}
+            self._recovered = {
+                record.id: record.lease_expires_at
+                for record in lapsed
+                if not self._has_kept_its_tasks(record)
+            }
+
+    def _has_kept_its_tasks(self, record: WorkerRecord) -> bool:
+        """Return whether a lapsed lease was extended, so that a later sweep must check it again."""
+        return self._ledger.workers.has_cached_lease(record.id, self._sweep_began_at)
 
     def _visit_each(self, visit: Callable[[_T], _R], chosen: Iterable[_T]) -> Iterator[_R]:
         """Call `visit` on each element in parallel, and yield the results.

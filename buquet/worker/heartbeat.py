@@ -11,7 +11,7 @@ from typing import Any, Protocol
 
 from attrs import Factory, define, evolve, field
 
-from buquet.clock import Event
+from buquet.clock import EPOCH, Event
 from buquet.concurrency.threads import taking_turns
 from buquet.core.keys import minute_of
 from buquet.core.model import Revision, TaskStatus
@@ -20,7 +20,7 @@ from buquet.errors import BuquetError
 from buquet.events import metrics
 from buquet.ledger.ledger import Ledger
 from buquet.worker.claim.claims import Claims
-from buquet.worker.jobs import Claim, Lease
+from buquet.worker.jobs import BEATS_PER_LEASE, Claim, Lease
 from buquet.worker.messages import SchedulerStatus
 from buquet.worker.vital_signs import VitalSigns
 
@@ -29,8 +29,13 @@ logger = logging.getLogger(__name__)
 ENDED_HISTORY_MINUTES = 60
 """For how many past minutes the worker's record counts the tasks that ended."""
 
-BEATS_PER_LEASE = 3
-"""How often the lease is renewed within its span, so that two missed beats are harmless."""
+MAX_RETRY_PAUSE_SECONDS = 5.0
+"""The longest pause after a failed beat, however long the lease is. After an outage, a sweep
+command waits only briefly for the next beat."""
+
+EXTENSION_IN_LEASES = 0.75
+"""For how long after a late beat the worker takes nobody for dead. That beat may itself come a
+quarter of the default lease after an outage, so recovery is put off by one lease in all."""
 
 LOCAL_PROGRESS_GAP_SECONDS = 0.25
 """The shortest pause between a beat and an extra beat that reports new progress."""
@@ -86,6 +91,7 @@ class Heartbeat:
     _control_fresh_until: float = field(default=-math.inf, init=False)
     _own_pause_changes_read: int = field(default=0, init=False)
     _etag: str | None = field(default=None, init=False)
+    _extension_end: datetime = field(default=EPOCH, init=False)
     _has_lapsed: bool = field(default=False, init=False)
     _is_stopped: bool = field(default=False, init=False)
     _woken: Event = field(
@@ -148,7 +154,10 @@ class Heartbeat:
                 now, completed=self.counters["completed"], has_free_thread=status.has_free_thread
             ),
         )
+        is_renewal = self._etag is not None
         self._etag = self._ledger.workers.write(self._record, self._etag)
+        if is_renewal:  # now, since the new lease will hide that this beat was late
+            self._extension_end = self.extension_end()
         # With a margin, since the clocks of others may be a little ahead.
         if self._lease.has_lapsed(self._ledger.latest() + self._lease.span / 20):
             self._claims.lose_slots()
@@ -156,6 +165,16 @@ class Heartbeat:
                 claim.lease_lost |= bool(claim.limit)
         self._lease.expires_at = until
         self._has_lapsed = False
+
+    def extension_end(self) -> datetime:
+        """Return until when this worker takes over no task and no slot.
+
+        Whatever has held up its own heartbeat has probably held up those of its peers too.
+        """
+        now = self._ledger.now()
+        if self._lease.allows_claims(now):
+            return self._extension_end
+        return now + self._lease.span * EXTENSION_IN_LEASES
 
     def read_control(self, now: float) -> None:
         """Read the control record, unless its copy is still fresh at `now`, in monotonic seconds.
@@ -253,7 +272,8 @@ class Heartbeat:
                     claims.refresh(everything=False)
             except BuquetError as error:
                 # Sooner than usual, to have several tries before the lease lapses.
-                write_at = progress_at = clock.monotonic() + interval / 4
+                pause = min(interval / 4, MAX_RETRY_PAUSE_SECONDS)
+                write_at = progress_at = clock.monotonic() + pause
                 read_at = max(read_at, write_at)
                 self._handle_failure(claims, error)
 

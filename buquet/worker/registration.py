@@ -121,6 +121,8 @@ class Registration(Forkable):
 
     def _stop_observing(self) -> None:
         self._queue.reporter.running.pop(self._id, None)
+        # Without its thread, the heartbeat is overdue for good, and no task would be recovered.
+        self._queue.ledger.workers.extensions.pop(self._id, None)
         for observer in self._observers:
             with suppress(ValueError):  # a process that has forked removes them twice
                 self._queue.ledger.observers.remove(observer)

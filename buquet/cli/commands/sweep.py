@@ -21,7 +21,7 @@ from buquet.process.exits import DONE, FAILED
 from buquet.process.logs import log_to_stderr
 from buquet.process.service import LOOPBACK
 from buquet.process.stopping import stop_on_signal
-from buquet.sweeper import Sweeper
+from buquet.sweeper.standalone import StandaloneSweeper
 from buquet.worker.settings import DEFAULT_GRACE
 
 logger = logging.getLogger(__name__)
@@ -52,7 +52,7 @@ def sweep(
         log_to_stderr(debug=session.debug, level=logging.WARNING)
         if session.site and session.site.queue is queue:
             session.site.relay()
-        report = Sweeper(queue).sweep_once(full=full)
+        report = StandaloneSweeper(queue).sweep_once(full=full)
     counts = asdict(report, filter=lambda attribute, _: attribute.name not in ("backlog", "pruned"))
     document = {**counts, "backlog": backlog_as_json(report.backlog, "running", "late")}
     session.print_result(document, *(f"{name}: {number}" for name, number in counts.items()))
@@ -93,7 +93,7 @@ def sweeper(
         log_to_stderr(debug=session.debug, level=level, log_format=log_format)
         exporter.serve(metrics_port, metrics_host)
         events = queue.inspector.start_counting_events()
-        sweeping = Sweeper(queue)
+        sweeping = StandaloneSweeper(queue, stop, span)
         logger.info("Sweeping every %s.", format_duration(span))
         site = session.site
         with site.relaying() if site and site.queue is queue else nullcontext():

@@ -11,7 +11,7 @@ from buquet.contrib.django.loading import load_site
 from buquet.contrib.django.management.base import QueueCommand, worker_for_sweep_hooks
 from buquet.contrib.django.outbox.backlog import Backlog
 from buquet.contrib.django.site import get_queue
-from buquet.sweeper import Sweeper
+from buquet.sweeper.standalone import StandaloneSweeper
 
 
 class Command(QueueCommand):
@@ -34,7 +34,7 @@ class Command(QueueCommand):
         _kept = worker_for_sweep_hooks(options["backend"])
         queue = get_queue(options["backend"])
         Backlog(queue).relay(retry_now=True)
-        report = Sweeper(queue).sweep_once(full=options["full"])
+        report = StandaloneSweeper(queue).sweep_once(full=options["full"])
         self.report(
             asdict(report, filter=lambda attribute, _: attribute.name not in ("backlog", "pruned"))
         )

@@ -1,0 +1,69 @@
+"""`StandaloneSweeper`: the sweeper of the commands, which have no heartbeat of their own."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from datetime import datetime, timedelta
+
+from buquet.client.queue import Queue
+from buquet.clock import Event
+from buquet.sweeper.sweeper import Sweeper, SweepReport
+
+LEASE_EXTENSION = timedelta(seconds=17)
+"""How long a worker has for a heartbeat, once a sweep has found its lease lapsed. After an outage,
+it may wait ten seconds for a request that hangs, and then five before its next try."""
+
+CLOCK_MARGIN_SECONDS = 0.5
+"""An extension ends by the store's clock, but the wait for that follows this machine's."""
+
+
+class StandaloneSweeper(Sweeper):
+    """On a bucket, waits and sweeps again before it takes tasks from a worker.
+
+    It can't tell whether the bucket has just come back from an outage, in which all leases lapsed.
+
+    Args:
+        stop: ends the wait.
+        interval: the time between sweeps during the wait, so that late tasks expire as usual.
+    """
+
+    def __init__(
+        self, queue: Queue, stop: Event | None = None, interval: timedelta = timedelta.max
+    ) -> None:
+        super().__init__(queue)
+        self._wait = stop.wait if stop else queue.store.clock.sleep
+        self._interval_seconds = interval.total_seconds()
+        self._extension_end_by_worker: dict[str, datetime] = {}
+
+    def _sweep(self, report: SweepReport, ahead: timedelta, *, full: bool) -> None:
+        extensions = self._ledger.workers.extensions
+        if self._ledger.journal:  # only buckets have one
+            extensions[self] = self._extend_lease
+        try:
+            super()._sweep(report, ahead, full=full)
+            for pause in self._pauses_until_extensions_end():
+                self._wait(pause)
+                if self._should_stop():
+                    return
+                # The next sweep counts these anew.
+                report.backlog = {}
+                report.errors = 0
+                super()._sweep(report, ahead, full=full)
+        finally:
+            extensions.pop(self, None)
+            self._extension_end_by_worker = {}
+
+    def _extend_lease(self, worker_id: str) -> datetime:
+        end = self._ledger.now() + LEASE_EXTENSION
+        return self._extension_end_by_worker.setdefault(worker_id, end)
+
+    def _pauses_until_extensions_end(self) -> Iterator[float]:
+        """Yield the seconds to wait before each further sweep; nothing if no lease was extended."""
+        if not self._extension_end_by_worker:
+            return
+        clock = self._ledger.store.clock
+        wait = max(self._extension_end_by_worker.values()) - self._ledger.now()
+        end = clock.monotonic() + wait.total_seconds() + CLOCK_MARGIN_SECONDS
+        while end - clock.monotonic() > self._interval_seconds:
+            yield self._interval_seconds
+        yield max(end - clock.monotonic(), 0)
