@@ -224,7 +224,7 @@ class _AttemptServer:
     def _apply(self, state: ClaimState, claim: Claim) -> None:
         self._state = state
         claim.cancel_requested = state.cancel_requested
-        claim.lease_lost = state.lease_lost
+        claim.is_lost = state.lease_lost
         claim.is_worker_stopping = lambda: state.is_worker_stopping
         if state.is_grace_over:  # a signal from the worker might arrive before its reason
             signal.pthread_kill(self._main_thread_id, INTERRUPT_SIGNAL)

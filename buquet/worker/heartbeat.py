@@ -161,8 +161,8 @@ class Heartbeat:
         # With a margin, since the clocks of others may be a little ahead.
         if self._lease.has_lapsed(self._ledger.latest() + self._lease.span / 20):
             self._claims.lose_slots()
-            for claim in self._claims.all():  # those under a shared limit have lost their slots
-                claim.lease_lost |= bool(claim.limit)
+            for claim in self._claims.all():  # those under a shared limit may have lost their slots
+                claim.is_unconfirmed |= bool(claim.limit)
         self._lease.expires_at = until
         self._has_lapsed = False
 

@@ -211,17 +211,20 @@ def _note_peer_claims(context: ClaimContext, batch: Batch, now: datetime) -> flo
     return max(task.updated_at for task in theirs).timestamp() + AVOID_PEERS_BATCH_SECONDS
 
 
-def refresh(context: ClaimContext, held: ClaimedBatch) -> None:
+def refresh(context: ClaimContext, held: ClaimedBatch) -> bool:
     """Read a claimed batch again if it has changed, since there may be a cancel request.
 
     This also releases claims in this worker's name that no thread knows of, and parks the entry if
     only long-running tasks are left.
 
+    Returns:
+        Whether the batch was read. It is not while another thread writes it.
+
     Raises:
         BuquetError: if the store refuses or fails.
     """
     if held.begin_write(takes_results=False) is None:
-        return
+        return False
     ledger = context.ledger
     try:
         held.refreshed_at = ledger.now()
@@ -238,3 +241,4 @@ def refresh(context: ClaimContext, held: ClaimedBatch) -> None:
             held.adopt_stored_batch(answer.current if isinstance(answer, Lost) else answer)
     finally:
         held.end_write([])
+    return True

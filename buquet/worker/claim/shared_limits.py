@@ -73,6 +73,19 @@ class SharedLimits:
             self._dispatcher.timer.wake()
         return True
 
+    def confirm_slots(self, key: str, worker_id: str, count: int) -> bool:
+        """Return whether a worker still has `count` slots, after it has renewed a lapsed lease."""
+        ledger = self._ledger
+        for _ in ledger.tries(MAX_WRITE_TRIES):
+            saved = ledger.limits.read(key)
+            slots = sum(each.slots for each in saved.record.holders if each.worker_id == worker_id)
+            if slots < count:
+                return False
+            # A peer that saw the lapse may be about to take the slots. This makes its write fail.
+            if ledger.limits.write(key, saved, evolve(saved.record, write=ledger.random_hex(12))):
+                return True
+        return False
+
     def _try_request(
         self, request: LimitRequest, saved: SavedLimit
     ) -> tuple[bool, LimitWrite | None]:

@@ -329,7 +329,7 @@ def _dispatch_claims(context: ClaimContext, drafts: Sequence[_Draft]) -> None:
         for draft in reserving:
             has_slots = scheduler.claimed(draft.reserved, len(draft.claims))
             for claim in draft.claims:
-                claim.lease_lost |= not has_slots
+                claim.is_lost |= not has_slots
         is_open = dispatcher.end_claiming([claim for each in reserving for claim in each.claims])
     if any(draft.reserved.is_limited for draft in reserving):
         dispatcher.timer.wake()

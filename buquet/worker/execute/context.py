@@ -81,7 +81,8 @@ class TaskContext:
     def lease_lost(self) -> bool:
         """Whether the worker has lost the task, so that the result will probably be dropped.
 
-        The lease could not be renewed, the attempt was abandoned, or the worker is stopping.
+        The lease could not be renewed, the attempt was abandoned, or the worker is stopping. It is
+        False again if the worker finds, after an outage, that it has kept the task and any slot.
         """
         return self._claim.lease_lost
 

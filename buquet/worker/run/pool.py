@@ -214,7 +214,7 @@ class Pool:
             task.task_type,
             exc_info=exc_info(stuck),
         )
-        attempt.claim.lease_lost = True
+        attempt.claim.is_lost = True
 
         def serve() -> None:
             self._heartbeat.counters["lost_threads"] += 1

@@ -86,7 +86,7 @@ class Stopper:
         """Release all remaining claims, and wait a moment for writes in progress."""
         left = self._claims.all()
         for claim in left:
-            claim.lease_lost = True
+            claim.is_lost = True
         clock = self._queue.ledger.store.clock
         end = clock.monotonic() + FINAL_WRITES_SECONDS
         self._claims.release(left, stopped)
