@@ -119,7 +119,8 @@ class Runner:
             is_starting = child and not child.is_ready
             cause = expiry_reasons.SLOW_START if is_starting else expiry_reasons.BACKLOG
             return Outcome(claim, partial(transitions.expire_unstarted, cause=cause))
-        if claim.lease_lost or self._lease.has_lapsed(latest) or self._is_paused(claim.kind):
+        may_be_lost = claim.is_lost or claim.is_unconfirmed or self._lease.has_lapsed(latest)
+        if may_be_lost or self._is_paused(claim.kind):
             return released(claim)
         if hooks := self._hooks.start + handler.hooks.start:
             self._queue.hooks.call_later(self._queue.hooks.calls_of(hooks, task))
