@@ -1,6 +1,8 @@
 """Real workers with default settings on simulated time, and a bucket 20 ms away.
 
 python -m tests.fleet.fleet workers=64 rate=40 seconds=60
+
+With `profile=aws`, `aws-slow` or `far`, they use the real `S3Store` instead: see cloud.py.
 """
 
 import json
@@ -21,6 +23,7 @@ from buquet.store import Conflict, MemoryStore, Store
 from buquet.store.base import commit_in_steps
 from buquet.store.journal import JOURNAL, Journal
 from buquet.store.s3.store import PendingDeletes
+from tests.fleet.cloud import Cloud
 from tests.simulation.engine import Process, SimClock
 from tests.simulation.run import simulated
 
@@ -95,6 +98,8 @@ class Fleet:
 
     def __init__(self, engine, seed):
         self.engine, self.chance, self.calls = engine, random.Random(seed), Counter()
+        self.arrivals = self.chance
+        """The random source of the traffic."""
         process = Process(self.engine, "producer")
         self.bucket = MemoryStore(SimClock(process))
         self.queue = Queue(Remote(self, process, 0), chance=random.Random(seed))
@@ -109,11 +114,14 @@ class Fleet:
         self.ran_on = Counter()
         self.submitted = self.ended = 0
 
+    def store_for(self, process, denied=()):
+        return Remote(self, process, self.latency, denied)
+
     def add_producers(self, count=1, *, doorbell=True, denied=()):
         """Add producers. `denied` has the requests for the doorbell that their policy lacks."""
         for _ in range(count):
             process = Process(self.engine, f"producer-{len(self.producers)}")
-            store = Remote(self, process, self.latency, denied)
+            store = self.store_for(process, denied)
             queue = Queue(store, chance=random.Random(process.name), doorbell=doorbell)
             self.producers.append((process, queue))
 
@@ -121,7 +129,7 @@ class Fleet:
         doorbell = settings.pop("doorbell", True)
         for _ in range(count):
             process = Process(self.engine, f"worker-{self.chance.getrandbits(32):08x}")
-            store = Remote(self, process, self.latency)
+            store = self.store_for(process)
             queue = Queue(store, chance=random.Random(process.name), doorbell=doorbell)
             worker = Worker(queue, check=False, **settings)
             worker.settings = evolve(worker.settings, id=process.name)
@@ -163,12 +171,12 @@ class Fleet:
         assert self.ended == self.submitted
 
     def vary(self, seconds):
-        return seconds * self.chance.uniform(0.5, 1.5)
+        return seconds * self.arrivals.uniform(0.5, 1.5)
 
     def traffic(self, rate, seconds, takes=0.25, **options):
         """Submit tasks at random moments."""
         end, ids = self.engine.time + seconds, []
-        while rate and self.engine.time + (pause := self.chance.expovariate(rate)) < end:
+        while rate and self.engine.time + (pause := self.arrivals.expovariate(rate)) < end:
             self.run(pause)
             if self.producers:
                 self._submit_from_afar(ids, self.vary(takes), **options)
@@ -184,10 +192,28 @@ class Fleet:
         self.engine.start(process, "submit", lambda: ids.append(submit().id))
 
 
+class CloudFleet(Fleet):
+    """A fleet on the real `S3Store`. Its traffic is the same whatever its workers do."""
+
+    def __init__(self, engine, seed, profile):
+        super().__init__(engine, seed)
+        self.arrivals = random.Random(f"arrivals {seed}")
+        self.cloud = Cloud(self, profile, seed)
+
+    def store_for(self, process, denied=()):
+        assert not denied, "a profile has no policies"
+        return self.cloud.store(process)
+
+
 @contextmanager
-def new_fleet(seed=1):
+def new_fleet(seed=1, profile=None):
     with simulated() as engine:
-        yield Fleet(engine, seed)
+        if profile is None:
+            yield Fleet(engine, seed)
+        else:
+            fleet = CloudFleet(engine, seed, profile)
+            with fleet.cloud.serving():
+                yield fleet
 
 
 @contextmanager
@@ -207,10 +233,11 @@ def measure(workers, *, rate=0, seconds=60, takes=0.25, delay=0, backlog=0, batc
     It begins `warm` seconds after the workers. Its `producers` may lack the `doorbell`, or have
     some requests for it `denied`. Unless a worker `listens`, it has no doorbell either.
     """
-    with new_fleet(options.pop("seed", 1)) as fleet:
+    with new_fleet(options.pop("seed", 1), options.pop("profile", None)) as fleet:
         fleet.latency = options.pop("latency", fleet.latency)
         warm, doorbell = options.pop("warm", 65), options.pop("doorbell", True)
         denied, lead = options.pop("denied", ()), options.pop("lead", 5)
+        threads = options.pop("threads", 8)
         listens = options.pop("listens", True)
         fleet.add_producers(options.pop("producers", 0), doorbell=doorbell, denied=denied)
         poll_max = timedelta(seconds=options.pop("poll_max", 5))
@@ -218,7 +245,7 @@ def measure(workers, *, rate=0, seconds=60, takes=0.25, delay=0, backlog=0, batc
             fleet.submit(fleet.vary(takes), **options)
         for _ in range(batches):
             fleet.submit_batch([fleet.vary(takes) for _ in range(100)], **options)
-        fleet.start(workers, poll_max=poll_max, doorbell=listens)
+        fleet.start(workers, threads=threads, poll_max=poll_max, doorbell=listens)
         begun, ids = fleet.engine.time, None
         if not fleet.submitted:
             options["delay"] = timedelta(seconds=delay)
@@ -228,7 +255,7 @@ def measure(workers, *, rate=0, seconds=60, takes=0.25, delay=0, backlog=0, batc
             ids = fleet.traffic(rate, seconds, takes, **options)
         calls = fleet.calls if ids is None else fleet.calls.copy()
         fleet.finish()
-        busy = fleet.ended * takes / ((fleet.engine.time - begun) * workers * 8)
+        busy = fleet.ended * takes / ((fleet.engine.time - begun) * workers * threads)
         fleet.run(0.2)
         dollars = sum(price * calls[name] for name, price in PRICES.items())
         found = {"busy": busy} if ids is None else {"month": dollars / seconds * MONTH}
@@ -245,6 +272,7 @@ def measure(workers, *, rate=0, seconds=60, takes=0.25, delay=0, backlog=0, batc
 
 
 if __name__ == "__main__":
-    given = {name: json.loads(value) for name, value in (each.split("=") for each in sys.argv[1:])}
+    texts = dict(each.split("=") for each in sys.argv[1:])
+    given = {name: text if name == "profile" else json.loads(text) for name, text in texts.items()}
     figures = {name: round(value, 3) for name, value in measure(**given).items()}
     sys.stdout.write(f"{json.dumps(figures)}\n")
