@@ -7,6 +7,7 @@ from unittest import mock
 import pytest
 from attrs import evolve
 
+from buquet.clock import EPOCH
 from buquet.core import index, keys
 from buquet.worker.scheduler import ready_queue
 from tests.fleet import (
@@ -19,6 +20,7 @@ from tests.fleet import (
     test_order,
     test_shared_limits,
     test_slow_writes,
+    test_store_outages,
     test_tenants,
     test_urgent,
     test_waiting,
@@ -43,7 +45,11 @@ limited = test_shared_limits.limited
 limited_in_a_small_table = test_waiting.limited
 quiet = test_doorbell.quiet
 small_table = test_order.small_table
-RENAMED = {(test_waiting.__name__, "limited"): "limited_in_a_small_table"}
+fleet_on_aws = test_store_outages.fleet
+RENAMED = {
+    (test_waiting.__name__, "limited"): "limited_in_a_small_table",
+    (test_store_outages.__name__, "fleet"): "fleet_on_aws",
+}
 
 
 def _without_hidden_tasks(assess_deadline_risk, queue, backlog, *rest):
@@ -300,6 +306,24 @@ FAULTS = [
         f"{SCANS}.due_at",
         with_altered("has_long_backlog", False),
         test_finding.test_a_slow_submit_is_found_beside_a_backlog_of_others,
+    ),
+    noticed(
+        "slots are taken over right after an outage",
+        "ledger.limit_records.LimitRecords.without_expired_holders",
+        with_altered("_workers.extension_end", returns(EPOCH)),
+        test_store_outages.test_a_shared_slot_outlasts_an_outage,
+    ),
+    noticed(
+        "a slot is confirmed by a read alone",
+        "worker.claim.shared_limits.SharedLimits.confirm_slots",
+        with_altered("_ledger.limits.write", returns(True)),
+        test_store_outages.test_a_peer_that_saw_the_lapse_cannot_take_a_confirmed_slot,
+    ),
+    noticed(
+        "a worker whose lease was extended counts as recovered",
+        "sweeper.Sweeper._has_kept_its_tasks",
+        returns(False),
+        test_store_outages.test_a_sweep_returns_to_a_parked_batch_whose_lease_it_has_extended,
     ),
     noticed(
         "scans run in the poll loop",

@@ -216,7 +216,7 @@ def test_a_refresh_stops_when_the_lease_must_be_renewed_and_goes_on_there(world:
     read: list[str] = []
 
     def slow_load(batch_id: str, *, unless: str | None = None) -> Any:
-        world.clock.advance(seconds=25)
+        world.clock.advance(seconds=12)
         read.append(batch_id)
         return load(batch_id, unless=unless)
 

@@ -405,14 +405,28 @@ def test_a_token_that_stays_expired_is_denied() -> None:
     assert len(stub.requests) == 2
 
 
+def undeleted(key: str, code: str) -> Answer:
+    failure = f"<Error><Key>{key}</Key><Code>{code}</Code><Message>No.</Message></Error>"
+    return Answer(200, f"<DeleteResult>{failure}</DeleteResult>".encode())
+
+
 def test_a_key_that_could_not_be_deleted_is_reported() -> None:
-    undeleted = (
-        b"<DeleteResult><Error><Key>key</Key><Code>AccessDenied</Code><Message>No.</Message>"
-        b"</Error></DeleteResult>"
-    )
+    stub = Stub(undeleted("b", "AccessDenied"), error(403, "AccessDenied"))
 
     with pytest.raises(StoreAccessDenied):
-        ACTS["bulk"](Stub(Answer(200, undeleted)).store())
+        ACTS["bulk"](stub.store())
+
+
+@pytest.mark.parametrize(
+    ("key", "code", "expected"),
+    [("q/b", "InternalError", "b"), ("", "InternalError", "abcd"), ("q/b", "NoSuchKey", "")],
+)
+def test_a_key_that_fails_in_bulk_is_deleted_singly(key: str, code: str, expected: str) -> None:
+    stub = Stub(undeleted(key, code), GOOD["delete"])
+
+    stub.store(prefix="q").delete("abcd")
+
+    assert [request.url.partition("/q/")[2] for request in stub.requests[1:]] == list(expected)
 
 
 def test_a_listing_that_says_there_is_more_and_gives_nothing_is_an_error() -> None:
