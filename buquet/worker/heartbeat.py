@@ -271,11 +271,15 @@ class Heartbeat:
                     self.read_control(begun)
                     claims.refresh(everything=False)
             except BuquetError as error:
-                # Sooner than usual, to have several tries before the lease lapses.
-                pause = min(interval / 4, MAX_RETRY_PAUSE_SECONDS)
-                write_at = progress_at = clock.monotonic() + pause
+                write_at = progress_at = clock.monotonic() + self._retry_pause
                 read_at = max(read_at, write_at)
                 self._handle_failure(claims, error)
+
+    @property
+    def _retry_pause(self) -> float:
+        """The seconds after a failed beat: few, to have several tries before the lease lapses."""
+        interval = (self._lease.span / BEATS_PER_LEASE).total_seconds()
+        return min(interval / 4, MAX_RETRY_PAUSE_SECONDS)
 
     def _handle_failure(self, claims: Claims, error: BuquetError) -> None:
         logger.warning("A heartbeat of worker %s failed: %s", self._record.id, error)
