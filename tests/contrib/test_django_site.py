@@ -18,7 +18,9 @@ from buquet import InvalidOptions, InvalidPayload, Queue, Task, TaskNotFound, Ta
 from buquet.contrib.django import get_queue, submit_on_commit, tasks
 from buquet.contrib.django.backend import BuquetBackend
 from buquet.contrib.django.worker import make_worker
+from buquet.store.journal import Journal
 from buquet.testing import FakeClock
+from tests.cli.commands.test_workers import claim
 from tests.contrib.django_site.settings import BACKEND
 from tests.contrib.django_site.shop.tasks import DONE, add, note, render, thumbnail
 
@@ -238,6 +240,22 @@ def test_a_site_without_tasks_is_told_where_to_declare_them(
     monkeypatch.setattr(tasks, "handlers", {})
     with override_settings(TASKS={}), pytest.raises(CommandError, match="has no tasks"):
         run("buquet_worker")
+
+
+@pytest.mark.parametrize("command", ["buquet_sweep", "buquet sweep"])
+@pytest.mark.parametrize(("is_bucket", "seconds"), [(False, 0), (True, 17.5)])
+def test_only_on_a_bucket_a_sweep_waits_before_it_recovers_a_task(
+    clock: FakeClock, queue: Queue, command: str, is_bucket: bool, seconds: float
+) -> None:
+    queue.ledger.journal = Journal(queue.store) if is_bucket else None
+    task = thumbnail.submit(7, width=80)
+    claim(queue, task.id, lease=timedelta(0))
+    begun = clock.monotonic()
+
+    run(*command.split())
+
+    assert queue.get(task.id).lost_count == 1
+    assert clock.monotonic() - begun == seconds
 
 
 def test_late_tasks_are_swept_and_old_ones_pruned(clock: FakeClock, queue: Queue) -> None:

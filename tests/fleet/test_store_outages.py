@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 
-from buquet import Limit, Queue, TaskStatus
+from buquet import Limit, Queue, Sweeper, TaskStatus
 from buquet.core import keys
 from buquet.sweeper.standalone import StandaloneSweeper
 from tests.fleet.fleet import new_fleet
@@ -209,6 +209,16 @@ def test_a_new_worker_recovers_a_task_at_once(fleet):
     task_id = task_of_a_dead_worker(fleet)
 
     fleet.start(burst=True)
+
+    assert seconds_until_recovered(fleet, task_id) < 2
+
+
+def test_a_stopped_worker_extends_no_lease_in_its_process(fleet):
+    fleet.start(burst=True)
+    fleet.run(5)
+    task_id = task_of_a_dead_worker(fleet)
+
+    fleet.engine.start(fleet.processes[0], "sweep", Sweeper(fleet.workers[0].queue).sweep_once)
 
     assert seconds_until_recovered(fleet, task_id) < 2
 
