@@ -34,6 +34,7 @@ from buquet.core.index import INDEXED_STATUSES
 from buquet.core.records import ALL_TASK_TYPES
 from buquet.errors import HandlerOutdated, InvalidOptions, InvalidTransition, StoreError
 from buquet.store import Stored
+from buquet.sweeper.standalone import StandaloneSweeper
 from buquet.testing import Crash
 from tests.simulation import forgetting, resuming
 from tests.simulation.dependency_rules import DependencyRules
@@ -324,9 +325,13 @@ class Part:
     # --- workers and sweepers
 
     def _sweep(self) -> None:
-        Sweeper(self.queue, threads=1).run(
-            self.store.clock.event(), interval=timedelta(seconds=self.plan.poll)
-        )
+        stop = self.store.clock.event()
+        interval = timedelta(seconds=self.plan.poll)
+        if self.plan.is_command:
+            sweeper = StandaloneSweeper(self.queue, stop, interval)
+        else:
+            sweeper = Sweeper(self.queue, threads=1)
+        sweeper.run(stop, interval=interval)
 
     def _work(self) -> None:
         worker, stop_rules = self.worker(), StopRules(self.plan, self.process)

@@ -150,6 +150,8 @@ class Actor:
     """When another thread in a worker's process asks what is paused; None if never."""
     resumes: bool = False
     """Whether its handlers work in steps, which report progress and heed a stop."""
+    is_command: bool = False
+    """Whether it sweeps as `buquet sweeper` does, which waits for lapsed workers."""
 
     @property
     def leaves(self) -> float:
@@ -273,6 +275,7 @@ def _scene(seed: int) -> Plan:
         return _backlogs(seed, chance)
     rarest = {2: _full_disk, 6: _long_waits, 10: _lost_answers, 14: _broken_submits, 17: _crowds}
     rarest |= {
+        0: _store_outages if seed % 64 == 32 else _deadlines,
         9: _stops if seed % 64 == 9 else _slow_hooks,
         11: _keys,
         25: _schedules,
@@ -702,6 +705,24 @@ def _lapses(seed: int, chance: random.Random) -> Plan:
         if chance.random() < 0.08
     )
     return Plan(seed, (producer, *workers), fates)
+
+
+def _store_outages(seed: int, chance: random.Random) -> Plan:
+    """Draw a plan in which all workers are away together, and come back one after another."""
+    submits = (Act(1.0, "submit", scripts=((("ok", 70.0),),)),) * 3
+    workers = tuple(
+        Actor(f"worker-{n}", "worker", threads=2, lease=20.0, **draw_clock(chance))
+        for n in range(3)
+    )
+    actors = (Actor("producer", "producer", acts=submits), *workers)
+    if chance.random() < 0.5:
+        actors += (Actor("sweeper", "sweeper", poll=2.0, is_command=True),)
+    kind = chance.choice(["refused", "pause_before"])
+    fates = tuple(
+        Fate(worker.name, 3, kind, round(chance.uniform(20, 45), 3), among="put workers")
+        for worker in workers
+    )
+    return Plan(seed, actors, fates)
 
 
 def _deadlines(seed: int, chance: random.Random) -> Plan:

@@ -53,6 +53,7 @@ from tests.simulation.engine import (
 )
 from tests.simulation.limit_rules import LimitRules
 from tests.simulation.network import LocalStore, SimStore
+from tests.simulation.outage_rules import OutageRules
 from tests.simulation.pause_rules import PauseRules
 from tests.simulation.plan import A_DAY, CLOSER, Actor, Plan, make
 from tests.simulation.progress_rules import TICK, ProgressRules
@@ -208,6 +209,7 @@ class _World:
             self.pauses,
             self.limits,
             self.dependencies,
+            OutageRules(self.server, self.plan),
             resuming.ResumeRules(self.server, self.plan),
         ]
         if self.plan.store != "sqlite":

@@ -263,6 +263,18 @@ add(
     f"{RECORDS}._lease_end",
     returns(EPOCH),
 )
+add(
+    "outage",
+    "a worker that was away takes its peers for dead",
+    "worker.heartbeat.Heartbeat.extension_end",
+    returns(EPOCH),
+)
+add(
+    "outage",
+    "a sweeper takes a worker for dead at first sight",
+    "sweeper.standalone.StandaloneSweeper._extend_lease",
+    returns(EPOCH),
+)
 
 
 # --- transitions
