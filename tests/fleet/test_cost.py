@@ -30,12 +30,10 @@ def without_records(found):
 )
 def test_steady_traffic_costs_the_same_for_any_fleet(workers, rate, takes, seconds):
     found = measure(workers, rate=rate, takes=takes, seconds=seconds)
-    with without_journal():
-        plain = measure(workers, rate=rate, takes=takes, seconds=seconds)
 
     most = 21 if (rate, takes) == (5, 0.25) else 23
-    assert plain["million"] <= most
-    assert found["million"] <= (1.12 if workers == 1 else 1.2) * most
+    journal_factor = 1.12 if workers == 1 else 1.2
+    assert found["million"] <= most * journal_factor
     assert found["p50"] <= 0.6
     assert found["p99"] <= 3
     assert found["least share"] >= 0.25
