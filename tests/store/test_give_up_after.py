@@ -8,6 +8,7 @@ from botocore.config import Config
 from botocore.exceptions import EndpointConnectionError, ReadTimeoutError
 
 from buquet import Queue, StoreUnavailable, SubmitUnclear, connect
+from buquet.client import capture
 from buquet.testing import FakeClock
 from tests.support.stub import ENDPOINT, Stub, error, listing, pairs, written
 
@@ -130,3 +131,12 @@ def test_a_locked_file_is_waited_for_until_the_deadline(tmp_path, name):
             OPERATIONS[name](connect(path=path, clock=clock, give_up_after=0.2))
 
     assert clock.monotonic() - begun == pytest.approx(0.2, abs=0.001)
+
+
+def test_a_call_on_commit_has_one_deadline_although_it_begins_with_a_write(slow):
+    queue = slow.queue(2, give_up_after=3)
+
+    with pytest.raises(SubmitUnclear):
+        capture.store(queue, capture.capture(queue, ("job", None)).item)
+
+    assert slow.elapsed <= 3.3

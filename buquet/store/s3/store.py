@@ -34,7 +34,7 @@ from buquet.store.base import (
     commit_in_steps,
 )
 from buquet.store.journal import Journal
-from buquet.store.patience import RetryTimer, is_in_operation
+from buquet.store.patience import RetryTimer, begin_operation, is_in_operation
 from buquet.store.s3.client import S3Client, content_md5
 from buquet.store.s3.errors import ErrorKind, classify, message_of, retry_after, to_store_error
 
@@ -192,6 +192,7 @@ class S3Store(Store, Forkable):
 
         The old entries are recorded in the journal and deleted a little later, in bulk.
         """
+        begin_operation(self.clock)  # in the copy, later calls would not see when it began
         context = copy_context()
         context.run(_is_committing.set, True)
         etag = context.run(commit_in_steps, self, change, self._pending_deletes.add)
