@@ -47,7 +47,7 @@ def _(move_start, journal, moment):
 add(
     "journal",
     "a prune deletes records that lists rely on",
-    "client.prune.Pruner._delete_journal_records",
+    "client.prune.Pruner._prune_journal",
     with_altered("_ledger.journal.move_start", skip),
 )
-add("index", "a prune leaves the journal", "client.prune.Pruner._delete_journal_records", skip)
+add("index", "a prune leaves the journal", "client.prune.Pruner._prune_journal", skip)
