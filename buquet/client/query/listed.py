@@ -7,6 +7,7 @@ and useful, and walks all keys only if the caller reads past those.
 from __future__ import annotations
 
 import heapq
+import math
 from collections.abc import Collection, Iterable, Iterator
 from datetime import datetime
 from functools import cached_property
@@ -17,7 +18,6 @@ from attrs import define, field
 
 from buquet.client.query.candidates import (
     MODIFIED_TIME_TOLERANCE,
-    SMALL_BUCKET_PAGES,
     CandidateBatch,
     KeyLister,
     candidates_of,
@@ -49,6 +49,9 @@ FEW_READS = 10
 MAX_BATCHES_PROBED_FOR_CLAIMS = 100
 """Up to this many batches that may have been started are read, to spare a large bucket a walk over
 all its keys."""
+
+MAX_PROBES_IN_SMALL_BUCKET = 40
+"""Fewer than in a large bucket, since its keys tell which batches have changed last."""
 
 # These stand for batch ids, in candidates that only mark a time.
 _JOURNAL_END = "journal end"
@@ -137,17 +140,16 @@ class ListedCandidates:
         batch_ids = {entry.batch_id for entry in entries}
         if len(batch_ids) > FEW_READS and self._lister.is_small:
             objects = self._objects_of(batch_ids)
-            if self._wants_final:
+            if self._wants_final and math.isinf(self._lister.meter.most):
                 self._probed_ids = batch_ids
                 return objects
-            # Most are running, and would use up the budget of a page of pending tasks.
-            batch_ids = {
-                each.batch_id for each in objects[: MAX_PROBED_BATCHES - SMALL_BUCKET_PAGES]
-            }
+            # Many running or retrying tasks would use up a page's budget, so only some are probed.
+            self._probed_ids = batch_ids - {each.batch_id for each in objects}
+            batch_ids = {each.batch_id for each in objects[:MAX_PROBES_IN_SMALL_BUCKET]}
         elif len(batch_ids) > MAX_PROBED_BATCHES:
             running = running_batch_ids(self._workers)
             batch_ids = set(likely_started(entries, running, self._lister.store.now()))
-        self._probed_ids = batch_ids
+        self._probed_ids |= batch_ids
         return probe(self._ledger, batch_ids)
 
     def _objects_of(self, batch_ids: Collection[str]) -> list[CandidateBatch]:

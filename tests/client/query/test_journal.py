@@ -224,6 +224,17 @@ def test_in_a_small_bucket_a_list_takes_few_requests_more_than_without_a_journal
     assert bucket.assert_list(status="running").total() < 10
 
 
+@pytest.mark.parametrize("is_small", ["small bucket"], indirect=True)
+@pytest.mark.usefixtures("is_small")
+def test_many_retrying_tasks_leave_the_page_of_completed_ones_full(bucket):
+    work_for(bucket, 50)
+    with bucket.queue() as queue:
+        queue.submit_many([("mail", "retry")] * 95, batch_size=1, retry_policy=RetryPolicy(600))
+        drain(queue)
+
+    assert len(ids_on(look(bucket.queue(), "/tasks?status=completed"))) == 50
+
+
 def follow(queue, since, between_polls=()):
     """Return the changes that `tail` shows, while each of some acts comes between two polls."""
     acts = iter(between_polls)
