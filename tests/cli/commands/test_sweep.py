@@ -57,6 +57,7 @@ def fax(): ...
 
 connection.ensure_connection()
 connection.connection.close()  # as when the database restarts
+connection.is_usable = lambda: False  # as a server's backend then says; that of SQLite never does
 
 @get_queue().on_expired
 def expired(task):
