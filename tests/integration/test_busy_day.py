@@ -158,7 +158,7 @@ class Day:
                 with meanwhile(self.back_up):
                     self.kill("killed", "third")
                 self.deploy("third", "last")
-        self.queue.wait(self.codes, timeout=PATIENCE)
+        self.queue.wait([*self.codes, *self.small_rows], timeout=PATIENCE)
         assert len(logged("began", name="letter")) < READERS - 100, "The backlog did not last."
         self.rows_by_day = logged("began", name=IMPORT_ROW)
 
@@ -331,11 +331,16 @@ def check_that_mail_leaves_threads_free():
 
 def check_that_customers_take_turns(day, tasks):
     lost = {task.id for task in tasks if was_lost(day, task)}
-    waits = [
-        line["at"] - day.small_rows[line["id"]]
-        for line in logged("began", name=IMPORT_ROW)
-        if line["id"] in day.small_rows.keys() - lost
-    ]
+    one_second_starts = logged("began", name=IMPORT_ROW) + logged("began", name="letter")
+
+    def seconds_of_work_before(start):
+        """Measure a wait by what its worker did instead. Wall time would also count the load."""
+        submitted_at = day.small_rows[start["id"]]
+        own_starts = (line for line in one_second_starts if line["worker"] == start["worker"])
+        return sum(submitted_at < line["at"] < start["at"] for line in own_starts) / THREADS
+
+    small_ids = day.small_rows.keys() - lost
+    waits = [seconds_of_work_before(line) for line in day.rows_by_day if line["id"] in small_ids]
     assert max(waits) < 5, waits
     rows = count_by("customer_id", (line["input"] for line in day.rows_by_day))
     for customer in LARGE_CUSTOMERS:
