@@ -5,11 +5,13 @@ from __future__ import annotations
 import os
 import re
 import shutil
+import signal
+import sqlite3
 import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import psutil
@@ -55,6 +57,15 @@ def await_true(is_so: Callable[[], object], within: float = 30) -> None:
             return
         watch.wait(0.02)
     raise AssertionError(f"{is_so} is still not so.")
+
+
+def suspend_between_writes(process: subprocess.Popen[str], environment: dict[str, str]) -> None:
+    """Suspend a worker on SQLite. In the midst of a write, it would lock out all others."""
+    path = environment["BUQUET_URL"].removeprefix("sqlite:///")
+    with closing(sqlite3.connect(path, timeout=30)) as connection:
+        connection.execute("BEGIN IMMEDIATE")
+        process.send_signal(signal.SIGSTOP)
+        os.waitid(os.P_PID, process.pid, os.WSTOPPED)  # until all its threads have stopped
 
 
 def runs_of(environment: dict[str, str]) -> dict[str, list[str]]:

@@ -23,6 +23,7 @@ from tests.integration.processes import (
     await_true,
     end,
     is_gone,
+    suspend_between_writes,
     worker_process,
 )
 from tests.worker.isolation.conftest import at_work
@@ -79,7 +80,7 @@ def test_a_worker_that_was_held_beyond_its_lease_changes_nothing_of_what_another
     other.task("note")(lambda _: "by the other")
     with worker_process(environment, WORKER, "--lease=1s") as held:
         await_runs(environment, 1)
-        held.send_signal(signal.SIGSTOP)
+        suspend_between_writes(held, environment)
         Path(environment["GATE"]).touch()
         with at_work(other):
             queue.wait(task.id, timeout=30)

@@ -11,7 +11,14 @@ from pathlib import Path
 import pytest
 
 from buquet import Queue, connect
-from tests.integration.processes import WORKER, await_runs, await_true, runs_of, worker_process
+from tests.integration.processes import (
+    WORKER,
+    await_runs,
+    await_true,
+    runs_of,
+    suspend_between_writes,
+    worker_process,
+)
 from tests.support import fault_proxy
 from tests.support.s3_servers import new_prefix
 
@@ -87,7 +94,7 @@ def test_workers_on_sqlite_that_are_suspended_together_repeat_no_task(environmen
         busy_workers(queue, environment, 3, lease=12) as processes,
     ):
         for process in processes:
-            process.send_signal(signal.SIGSTOP)
+            suspend_between_writes(process, environment)
         await_true(lambda: not count_live_workers(queue))
         for process in processes:
             process.send_signal(signal.SIGCONT)

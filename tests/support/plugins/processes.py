@@ -68,9 +68,14 @@ def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.Tes
     if report.failed:
         for child in _children() - _shared:
             with suppress(psutil.NoSuchProcess):
-                if child.name() != "weed":  # its fixture owns SeaweedFS, even after a restart
+                if not _outlives_tests(child):
                     _kill_tree(child.pid)
     return report
+
+
+def _outlives_tests(child: psutil.Process) -> bool:
+    """Its fixture owns SeaweedFS, even after a restart. Python warns if its tracker is gone."""
+    return child.name() == "weed" or "resource_tracker" in " ".join(child.cmdline())
 
 
 def _children() -> set[psutil.Process]:
