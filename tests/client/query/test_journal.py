@@ -671,3 +671,13 @@ def test_an_entry_with_the_longest_names_makes_a_record_that_fits_a_file_system(
     [record] = records(bucket)
     assert len(record.key) <= 255
     assert keys.parse_entry(*journal.read_entries(bucket.store, record)).batch_id == task.batch_id
+
+
+@pytest.mark.parametrize("count", [400, 449])
+def test_a_script_that_cancels_and_exits_without_closing_leaves_no_tasks_to_count(count):
+    bucket = Bucket()
+    script = bucket.queue()
+    for task in [script.submit("mail", delay=3600) for _ in range(count)]:
+        script.cancel(task.id)
+
+    assert not bucket.queue().stats().unfinished
