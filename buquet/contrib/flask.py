@@ -36,6 +36,7 @@ from buquet.client.queue import Queue, connect
 from buquet.client.registry import Registry
 from buquet.client.submit import slow_loops
 from buquet.concurrency.fork import renew_lock_after_fork
+from buquet.contrib.flask_loading import load_app, pass_app_to_children
 from buquet.errors import ConfigurationError
 from buquet.events.hooks import as_worker_thread, has_caller
 from buquet.handlers.handler import HandlerOptions
@@ -285,7 +286,7 @@ def __getattr__(name: str) -> Worker:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}", name=name)
     if has_app_context():  # not so in the processes that a supervisor starts
         return _make_app_worker(_current_app())
-    worker = _make_app_worker(ScriptInfo(os.environ.get("FLASK_APP")).load_app())
+    worker = _make_app_worker(load_app())
     sandbox.require_store_of_test(worker.queue, "set FLASK_APP to an app with the test's store")
     url = url_of(worker.queue.store)
     meant = os.environ.get("BUQUET_URL")
@@ -297,18 +298,6 @@ def __getattr__(name: str) -> Worker:
             meant,
         )
     return worker
-
-
-def _app_import_path(script: ScriptInfo) -> str | None:
-    """Return the import path of the Flask command's app, in the format of FLASK_APP.
-
-    If a custom script has passed its own `create_app` factory, return that factory's path.
-    """
-    name = getattr(script.create_app, "__name__", "")
-    module = sys.modules.get(getattr(script.create_app, "__module__", ""))
-    if module is None or getattr(module, name, None) is not script.create_app:
-        return script.app_import_path
-    return f"{module.__spec__.name if module.__spec__ else module.__file__}:{name}"
 
 
 def _make_app_worker(app: Flask) -> Worker:
@@ -346,8 +335,7 @@ def _command(script: ScriptInfo, arguments: tuple[str, ...]) -> None:
 
     queue = current_app.extensions["buquet"].queue
     click.get_current_context().with_resource(sandbox.children_confined_to(queue))
-    if path := _app_import_path(script):  # for processes that are started from here
-        os.environ["FLASK_APP"] = path
+    pass_app_to_children(script, arguments)
     os.environ["BUQUET_URL"] = url_of(queue.store)
     options = _connect_options_of(current_app)
     for name, variable in (

@@ -271,3 +271,59 @@ def test_a_command_names_the_first_error_of_a_module_that_it_imports_twice(manag
         module.write("tasks.task('first')(lambda: None)\nimport missing_module")
 
     assert "No module named 'missing_module'" in manage("buquet", "list", "--skip-checks", code=1)
+
+
+FLASK_COMMAND = """
+import click
+from flask import Flask, current_app
+from flask.cli import FlaskGroup, ScriptInfo
+from buquet.contrib.flask import Buquet
+
+tasks = Buquet()
+
+@tasks.task("in_thread")
+def in_thread():
+    return current_app.config["NAME"]
+
+@tasks.task("in_child", isolate=True)
+def in_child():
+    return in_thread()
+
+def create_app():
+    context = click.get_current_context(silent=True)
+    app = Flask("shop")
+    app.config.update(BUQUET_PATH="own.db", NAME=context.obj.config if context else "default")
+    tasks.init_app(app)
+    return app
+
+def set_config(context, _, value):
+    context.ensure_object(ScriptInfo).config = value
+
+def make_command():
+    option = click.Option(["-c", "--config"], callback=set_config, expose_value=False)
+    return FlaskGroup(create_app=create_app, params=[option])
+"""
+
+AT_TOP_LEVEL = "command = make_command()\nif __name__ == '__main__': command()"
+UNNAMED = "if __name__ == '__main__': make_command()()"
+IN_MAIN_BLOCK = "if __name__ == '__main__': command = make_command(); command()"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("manage", "config"),
+    [
+        ({"manage.py": FLASK_COMMAND + AT_TOP_LEVEL}, "live"),
+        ({"manage.py": FLASK_COMMAND + UNNAMED}, "default"),
+        ({"manage.py": FLASK_COMMAND + IN_MAIN_BLOCK}, "default"),
+    ],
+    indirect=["manage"],
+)
+def test_children_get_the_options_of_a_flask_sites_command_or_warn(manage, tmp_path, config):
+    with connect(path=tmp_path / "own.db") as queue:
+        tasks = [queue.submit(name, {}) for name in ("in_thread", "in_child")]
+
+        log = manage("-c", "live", "buquet", "worker", "--burst", "--processes=1", "--threads=1")
+
+        assert [queue.get(task.id).output for task in tasks] == [config, config]
+    assert ("options (--config)" in log) == (config == "default")
