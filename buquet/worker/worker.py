@@ -35,6 +35,8 @@ from buquet.handlers.hooks import Hook, HookDecorators, TaskHooks, hooks_of, nam
 from buquet.ledger.worker_records import host_name
 from buquet.store.check import check_store
 from buquet.store.s3 import S3Store
+from buquet.store.sqlite import SqliteStore
+from buquet.store.sqlite.pool import is_missing
 from buquet.worker.background import Background
 from buquet.worker.drain.drain import Drain
 from buquet.worker.execute.isolation.blueprint import WorkerParts
@@ -391,6 +393,8 @@ class Worker(HookDecorators):
                     "threads. To run a second worker, create another Worker."
                 )
             clock = self.queue.store.clock
+            if burst:
+                self._warn_of_missing_file()
             try:
                 if retry_until_available(self._check_store, clock, self._stop, ends_at):
                     self.declare_schedules()
@@ -501,6 +505,16 @@ class Worker(HookDecorators):
         if self.settings.check and not self._has_checked_store:
             check_store(self.queue.store)
             self._has_checked_store = True
+
+    def _warn_of_missing_file(self) -> None:
+        """Warn, since a burst that cron starts in the wrong folder would find nothing for ever."""
+        store = self.queue.store
+        if isinstance(store, SqliteStore) and is_missing(store.path):
+            logger.warning(
+                "There is no file %r yet, so this burst creates an empty queue. If your queue is "
+                "elsewhere, give its absolute path.",
+                str(store.path),
+            )
 
     def _warn_of_versions(self) -> None:
         store = self.queue.store

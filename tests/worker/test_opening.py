@@ -9,7 +9,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from buquet import StoreNotFound, StoreUnavailable, TaskStatus, Worker
+from buquet import StoreNotFound, StoreUnavailable, TaskStatus, Worker, connect
 from buquet.testing import FaultyStore
 from buquet.worker.run.run import STORE_WAIT_SECONDS
 from tests.support.helpers import World
@@ -113,3 +113,13 @@ def test_a_drain_does_not_wait(world: World, store: FaultyStore) -> None:
 
     with pytest.raises(StoreUnavailable):
         worker_on(world, store).drain()
+
+
+def test_a_burst_warns_if_it_creates_its_file(tmp_path, caplog):
+    for _ in range(2):
+        with connect(path=tmp_path / "queue.db") as queue:
+            worker = Worker(queue)
+            worker.task("job")(print)
+            worker.run(burst=True)
+
+        assert caplog.text.count(f"There is no file {str(tmp_path / 'queue.db')!r} yet") == 1
