@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from tempfile import TemporaryDirectory
 
 from attrs import frozen
@@ -88,13 +88,19 @@ def serving_summed_metrics(
         }
 
 
+def drop_gauges(environment: Mapping[str, str]) -> None:
+    """Drop the gauges of a process that has exited, given its environment. Its counts stay."""
+    if number := environment.get(PROCESS_NUMBER_VARIABLE):
+        with suppress(OSError):  # Windows refuses while a scrape has the file open
+            multiprocess.mark_process_dead(number, environment[MULTIPROCESS_DIR_ENV_VAR])
+
+
 def keep_metrics_in_shared_files() -> None:
     """Write this process's metrics to the files that its supervisor sums, if it serves metrics."""
     number = os.environ.pop(PROCESS_NUMBER_VARIABLE, None)
     if number is None:
         return
     pid = os.getpid()
-    multiprocess.mark_process_dead(number)  # the previous process's gauges are stale
 
     def name() -> str:
         return number if os.getpid() == pid else str(os.getpid())  # a handler may have forked

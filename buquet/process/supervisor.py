@@ -6,6 +6,9 @@ thread handles them.
 
 Each process exits on time by itself. The supervisor has its own limit, a little later, and kills
 whatever is still running then.
+
+A process *lingers* if it has reached `--max-tasks`, and waits for long tasks with idle threads. Its
+successor then starts in a twin slot, since each slot has its own files for health and metrics.
 """
 
 from __future__ import annotations
@@ -100,6 +103,14 @@ class SupervisedProcess:
     """When to start the next process. None while one is running, or if there is to be none."""
     failures: int = 0
     """How many times in a row this process has died early, or could not be started."""
+    is_lingering: bool = False
+    twin: SupervisedProcess | None = None
+    """The slot that takes over while this slot's process lingers, and the other way round."""
+
+    @property
+    def has_successor(self) -> bool:
+        """Whether the twin slot has taken over."""
+        return self.twin is not None and not (self.twin.is_finished or self.twin.is_lingering)
 
     @property
     def is_finished(self) -> bool:
@@ -159,7 +170,7 @@ class Supervisor:
                 if self._stop_at <= self.clock.monotonic():
                     self._stop_at = math.inf
                     self._on_stop(FIRST_STOP_REQUEST)
-                for slot in self._slots:
+                for slot in self._slots.copy():  # a message may add a twin
                     self._read_messages(slot)
                     self._kill_if_exit_overdue(slot)
                 self._reap_orphan_processes()
@@ -241,9 +252,14 @@ class Supervisor:
 
     def _touch_health_file(self) -> None:
         """Set the main health file's modification time to the oldest of the per-process files."""
-        if path := self.service.settings.get("health_file"):
-            others = [health.process_health_file(path, slot.number) for slot in self._slots]
-            health.copy_oldest_mtime(path, others)
+        path = self.service.settings.get("health_file")
+        if not path:
+            return
+        files = {slot: health.process_health_file(path, slot.number) for slot in self._slots}
+        for slot in self._slots:
+            if slot.is_finished and slot.twin:  # the file of a vacant slot would fail the probe
+                health.copy_oldest_mtime(files[slot], [files[slot.twin]])
+        health.copy_oldest_mtime(path, files.values())
 
     # --- events
 
@@ -281,9 +297,28 @@ class Supervisor:
                     self._kill_after(slot, slot.grace_seconds + exits.CLEANUP_AFTER_GRACE_SECONDS)
             elif word == lifeline.SHUTDOWN_STARTED_MESSAGE:
                 self._kill_after(slot, slot.grace_seconds + exits.CLEANUP_AFTER_GRACE_SECONDS)
+            elif word == lifeline.LINGERING_MESSAGE and not self._is_stopping:
+                self._on_lingering(slot)
             elif word == lifeline.EXIT_CODE_MESSAGE:
                 slot.announced_exit_code = int(more[0])
                 self._kill_after(slot, exits.EXIT_TIMEOUT_SECONDS)
+
+    def _on_lingering(self, slot: SupervisedProcess) -> None:
+        slot.is_lingering = True
+        if slot.twin is None:
+            slot.twin = SupervisedProcess(len(self._slots) + 1, start_at=None, twin=slot)
+            self._slots.append(slot.twin)
+            self._touch_health_file()  # an earlier run may have left an old file
+        numbers = slot.number, slot.twin.number
+        if slot.twin.is_finished:
+            logger.info("Process %d waits for its last tasks, so process %d takes over.", *numbers)
+            slot.twin.start_at = self.clock.monotonic()
+        else:
+            logger.warning(
+                "Processes %d and %d both wait for their last tasks, and none takes over until one "
+                "has exited. Raise --max-tasks, or give long tasks a worker of their own.",
+                *numbers,
+            )
 
     def _on_exit(self, slot: SupervisedProcess, code: int) -> None:
         self._read_messages(slot)
@@ -291,6 +326,8 @@ class Supervisor:
             slot.lifeline.close()
         slot.process = None
         slot.lifeline = None
+        slot.is_lingering = False
+        exporter.drop_gauges(self._environment(slot.number))
         # A deadline left in the past would make the loop spin, and count the others as frozen.
         slot.kill_at = math.inf
         if self._is_stopping:
@@ -307,7 +344,7 @@ class Supervisor:
                 self._exit_code = max(self._exit_code, BURST_LEFT_TASKS)
             self._restart_later(slot, code)
         elif code == RESTART_REQUESTED:
-            slot.start_at = self.clock.monotonic()
+            slot.start_at = None if slot.has_successor else self.clock.monotonic()
         elif code in (DONE, BURST_LEFT_TASKS) and self.service.burst:
             self._exit_code = max(self._exit_code, code)
             logger.info("Process %d exited: nothing is due.", slot.number)
@@ -337,9 +374,12 @@ class Supervisor:
         return code == exits.STORE_UNUSABLE and self.service.burst
 
     def _restart_later(self, slot: SupervisedProcess, code: int) -> None:
-        delay = slot.schedule_restart(self.clock.monotonic())
         self.counters["died"] += 0 if code == DONE else 1
         level = logging.INFO if code == DONE else logging.WARNING
+        if slot.has_successor:
+            logger.log(level, "Process %d %s.", slot.number, describe_exit(code))
+            return
+        delay = slot.schedule_restart(self.clock.monotonic())
         text = "Process %d %s; another will replace it in %g s."
         logger.log(level, text, slot.number, describe_exit(code), delay)
 

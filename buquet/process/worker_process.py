@@ -115,6 +115,9 @@ class WorkerProcess:
                 _load_worker_in_child, self.service, folder, self.supervisor is not None
             ),
         )
+        if self.supervisor is not None:
+            on_lingering = partial(lifeline.tell_supervisor, lifeline.LINGERING_MESSAGE)
+            worker.settings = evolve(worker.settings, on_lingering=on_lingering)
         return worker
 
     def _run(self, worker: Worker) -> RunReport:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Collection, Mapping
 from datetime import timedelta
 from fnmatch import fnmatchcase
@@ -64,6 +65,13 @@ def _count(most: int) -> Callable[..., None]:
     return check
 
 
+def _warn_of_lingering() -> None:
+    logging.getLogger("buquet.worker.run").warning(
+        "This worker has reached max_tasks, and takes no task until its long ones have ended. "
+        "Run it with --processes, so that a new process takes over meanwhile."
+    )
+
+
 @frozen(kw_only=True)
 class Settings:
     """The settings of a worker. A value that is out of range raises `ConfigurationError`."""
@@ -112,6 +120,8 @@ class Settings:
     called in the child processes of isolated handlers."""
     on_ending: Callable[[], None] = lambda: None
     """Called when a run starts to stop, for whatever reason. It must neither block nor raise."""
+    on_lingering: Callable[[], None] = _warn_of_lingering
+    """Called once if the last of `max_tasks` outlast the grace period, and threads are idle."""
     factory: partial[Any] | None = None
     """Makes the same worker in a child process, for isolated handlers. Its arguments are
     positional, and either module-level variables or picklable."""

@@ -1,5 +1,7 @@
 """A worker that has started `max_tasks` claims no more, and waits for its tasks."""
 
+import logging
+
 import pytest
 from attrs import evolve
 
@@ -128,3 +130,18 @@ def test_a_hook_gets_only_the_grace_period(fleet):
     fleet.run(100 + GRACE + 2)
 
     assert has_exited(fleet)
+
+
+@pytest.mark.parametrize(("threads", "reports"), [(1, 0), (2, 1)])
+def test_a_worker_lingers_once_the_grace_period_is_over_and_a_thread_is_idle(
+    fleet, caplog, threads, reports
+):
+    logging.disable(logging.NOTSET)
+    fleet.submit(600)
+    start(fleet, threads=threads)
+
+    fleet.run(GRACE - 1)
+    assert "--processes" not in caplog.text
+    for seconds in (7, 600):
+        fleet.run(seconds)
+        assert caplog.text.count("--processes") == reports

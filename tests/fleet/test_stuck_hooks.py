@@ -1,11 +1,11 @@
-"""A pool thread that stays in one hook is replaced."""
+"""A thread that stays in one hook is replaced."""
 
 import logging
 
 import pytest
 
 from buquet import RetryableError, TooManyLostThreads
-from buquet.worker.run.pool import STUCK_HOOK_SECONDS
+from buquet.worker.run.pool import LOST_HOOK_SECONDS, STUCK_HOOK_SECONDS
 
 STUCK = STUCK_HOOK_SECONDS + 10
 """Seconds after a submit by which its hook counts as stuck."""
@@ -100,10 +100,10 @@ def test_slow_hooks_in_a_row_lose_no_thread(fleet):
 def test_too_many_stuck_hooks_end_the_run(fleet):
     fleet.start(threads=1)
     fleet.workers[0].on_success(hook_that_takes(fleet, 86400)[0])
-    tasks = fleet.submit_batch([0, 0])
+    tasks = fleet.submit_batch([0] * 4)
 
     with pytest.raises(TooManyLostThreads):
-        fleet.run(3 * STUCK)
+        fleet.run(LOST_HOOK_SECONDS + 2 * STUCK)
 
     assert {fleet.queue.get(each).status for each in tasks} == {"completed"}
 
@@ -134,3 +134,31 @@ def test_a_burst_waits_for_a_hook_whose_thread_is_replaced(fleet):
 
     fleet.run(3)
     assert (returned, is_running(fleet)) == ([task], False)
+
+
+@pytest.mark.parametrize(("burst", "minutes"), [(False, 11), (True, 11), (True, 40)])
+def test_slow_hooks_all_finish(fleet, burst, minutes):
+    tasks = fleet.submit_batch([0] * 5)
+    fleet.start(threads=1, burst=burst)
+    send_mail, returned = hook_that_takes(fleet, 60 * minutes)
+    fleet.workers[0].on_success(send_mail)
+
+    fleet.run(4 * STUCK + 60 * minutes)
+
+    assert sorted(returned) == sorted(tasks)
+
+
+def test_the_threads_for_expiries_are_replaced_too(fleet):
+    fleet.start()
+    [worker] = fleet.workers
+    behind = []
+    worker.on_expired(hook_that_takes(fleet, 86400)[0])
+    worker.on_expired(lambda task: behind.append(task.id))
+    tasks = [fleet.submit(0, ttl_seconds=0.0001) for _ in range(3)]
+
+    fleet.run(STUCK)
+    assert len(behind) == 2
+    fleet.run(STUCK)
+
+    assert sorted(behind) == sorted(tasks)
+    assert len(pool_threads(fleet)) == worker.settings.threads

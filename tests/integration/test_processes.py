@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -10,6 +11,7 @@ from collections import Counter
 from collections.abc import Iterator
 from datetime import timedelta
 from pathlib import Path
+from urllib.request import urlopen
 
 import psutil
 import pytest
@@ -23,6 +25,7 @@ from tests.integration.processes import (
     await_true,
     end,
     is_gone,
+    runs_of,
     suspend_between_writes,
     worker_process,
 )
@@ -144,6 +147,29 @@ def test_processes_that_leave_after_some_tasks_are_replaced_until_nothing_is_due
     assert workers.returncode == 0
     ran_by = Counter(queue.get(task.id).output for task in tasks)
     assert sorted(ran_by.values()) == [1, 2]
+
+
+@pytest.mark.long
+def test_a_successor_runs_tasks_beside_a_lingering_process_and_a_stop_ends_both(environment, queue):
+    long = queue.submit("note", WAITING)
+    arguments = ("--processes=1", "--max-tasks=1", "--grace=0s", "--lease=60s", "--metrics-port=0")
+    with worker_process(environment, WORKER, *arguments) as workers:
+        metrics_url = re.search(r"http://\S+/metrics", workers.stderr.readline())[0]
+
+        def has_metric(line):
+            with urlopen(metrics_url, timeout=30) as response:
+                return line in response.read().decode()
+
+        await_runs(environment, 1)
+        assert queue.wait(queue.submit("sleep", 0).id, timeout=60).status == "completed"
+        await_true(lambda: has_metric('buquet_tasks_completed_total{task_type="sleep"} 1'))
+        assert has_metric('buquet_tasks_claimed_total{task_type="note"} 1')
+        assert len(runs_of(environment)[long.id]) == 1
+        workers.send_signal(signal.SIGTERM)
+        end(workers)
+
+    assert workers.returncode == 0
+    assert queue.get(long.id).status == "pending"
 
 
 @pytest.mark.long

@@ -300,3 +300,80 @@ def test_an_application_that_dies_in_its_import_is_started_again(tmp_path: Path)
         process.communicate()
 
     assert "another will replace it" in line
+
+
+def run_due_slots(made):
+    """Pretend to start the processes that are due, and return the numbers of all that run."""
+    for slot in made._slots:
+        if slot.start_at is not None:
+            slot.start_at, slot.process = None, mock.Mock()
+    return [slot.number for slot in made._slots if slot.process]
+
+
+def exit_of(made, slot, code=RESTART_REQUESTED):
+    slot.announced_exit_code = code
+    made._on_exit(slot, code)
+
+
+def lingering(**given):
+    """Return a supervisor, the slot of its lingering process, and that of the successor."""
+    made, slot = supervisor(**given)
+    slot.process = mock.Mock()
+    made._on_lingering(slot)
+    assert run_due_slots(made) == [1, 2]
+    return made, slot, slot.twin
+
+
+@pytest.mark.parametrize("code", [RESTART_REQUESTED, -signal.SIGKILL])
+def test_a_successor_is_replaced_but_a_lingering_process_is_not(code):
+    made, first, second = lingering()
+
+    exit_of(made, second, code)
+    assert run_due_slots(made) == [1, 2]
+    exit_of(made, first, code)
+    assert run_due_slots(made) == [2]
+    made._on_lingering(second)
+    assert run_due_slots(made) == [1, 2]
+
+
+@pytest.mark.parametrize("first_to_exit", [0, 1])
+def test_a_successor_that_lingers_too_gets_none_until_a_process_exits(first_to_exit, caplog):
+    made, *slots = lingering()
+
+    made._on_lingering(slots[1])
+    assert all(slot.start_at is None for slot in made._slots)
+    assert "both wait" in caplog.text
+
+    exit_of(made, slots[first_to_exit])
+    assert run_due_slots(made) == [1, 2]
+
+
+def test_a_burst_looks_again_after_its_lingering_process():
+    """The long task may have unblocked others, after the successor found nothing."""
+    made, first, second = lingering(burst=True)
+
+    exit_of(made, second, 0)
+    assert run_due_slots(made) == [1]
+    exit_of(made, first)
+    assert run_due_slots(made) == [1]
+
+
+def test_the_health_file_covers_a_lingering_process_until_it_exits(tmp_path):
+    path = tmp_path / "health"
+
+    def touch(number, mtime):
+        process_health_file(path, number).touch()
+        os.utime(process_health_file(path, number), (mtime, mtime))
+
+    touch(1, 500)
+    touch(2, 100)  # from an earlier run
+    made, first, _ = lingering(settings={"health_file": path})
+    assert path.stat().st_mtime == 500
+
+    touch(2, 900)
+    made._touch_health_file()
+    assert path.stat().st_mtime == 500
+
+    exit_of(made, first)
+    made._touch_health_file()
+    assert {file.stat().st_mtime for file in tmp_path.iterdir()} == {900}

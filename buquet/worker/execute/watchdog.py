@@ -20,7 +20,7 @@ from buquet.clock import Clock
 from buquet.concurrency.fork import renew_lock_after_fork
 from buquet.concurrency.shield import Shield, shielded
 from buquet.errors import TaskTimeout
-from buquet.events.hooks import HUNG_HOOK_SECONDS, HookCall
+from buquet.events.hooks import HUNG_HOOK_SECONDS
 from buquet.worker.execute.tracebacks import traceback_to
 from buquet.worker.jobs import Claim
 
@@ -60,18 +60,6 @@ class TimedAttempt(TimedCall):
 
     def __str__(self) -> str:
         return f"task {self.claim.task.id}"
-
-
-@define(eq=False)
-class TimedHook(TimedCall):
-    """A call of a hook by a pool thread."""
-
-    hook_call: HookCall
-    is_interrupted: bool = True
-    """True from the start, so that the watchdog goes straight to abandoning the thread."""
-
-    def __str__(self) -> str:
-        return f"the hook {self.hook_call}"
 
 
 class Watchdog:

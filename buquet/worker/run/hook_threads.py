@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import threading
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
 from buquet.clock import Clock
@@ -21,13 +21,13 @@ slow hook does not hold up the rest."""
 
 
 class HookThreads:
-    """A queue of each task's hook calls, made by the threads that run `serve`."""
+    """A queue of each task's hook calls, which threads take from `calls_for_thread`."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._tasks: deque[Sequence[Call]] = deque()
         self._expected_tasks = 0  # from the writes in progress
-        self._begun_at: dict[threading.Thread, float] = {}  # of the busy threads
+        self._begun_at: dict[object, float] = {}  # of the busy threads
         self._is_limiting = True
         self._is_closed = False
         lock = threading.RLock()
@@ -73,21 +73,21 @@ class HookThreads:
                 self._expected_tasks -= tasks
                 self._changed.notify_all()
 
-    def serve(self, after_each: Callable[[], None]) -> None:
-        """Make the queued hook calls, until `close` has been called and the queue is empty."""
-        while calls := self._next_calls():
-            for call in calls:
-                try:
-                    call()
-                finally:
-                    after_each()
+    def calls_for_thread(self) -> Iterator[Call]:
+        """Yield calls for one thread to make, until `close` has been called and none is left.
 
-    def _next_calls(self) -> Sequence[Call]:
+        If that thread is replaced, its successor goes on with the same iterator.
+        """
+        caller = object()
+        while calls := self._next_calls(caller):
+            yield from calls
+
+    def _next_calls(self, caller: object) -> Sequence[Call]:
         with self._changed:
-            self._begun_at.pop(threading.current_thread(), None)
+            self._begun_at.pop(caller, None)
             while not (self._tasks or self._is_closed):
                 self._has_calls.wait()
-            self._begun_at[threading.current_thread()] = self._clock.monotonic()
+            self._begun_at[caller] = self._clock.monotonic()
             self._changed.notify_all()
             return self._tasks.popleft() if self._tasks else ()
 

@@ -50,6 +50,7 @@ class Poller:
     """Whether a burst must go on, since another of its threads prunes."""
     has_stuck_hooks: Callable[[], bool] = field(default=lambda: False, init=False)
     """Tells whether a burst must go on, since its end would cut off a slow hook."""
+    before_wait: Callable[[], None] = field(default=lambda: None, init=False)
     _should_stop: Callable[[], bool] = field(default=lambda: False, init=False)
     _doorbell_reading: DoorbellReading | None = field(default=None, init=False)
     _read_doorbell_at: float = field(default=0.0, init=False)
@@ -70,6 +71,7 @@ class Poller:
             plan = self.step(spawn)
             if burst and not self.is_pruning and self._is_burst_done():
                 return
+            self.before_wait()
             seconds = max(plan.wake_at - self._ledger.now().timestamp(), 0.001)
             seconds = min(seconds, MAX_MAIN_THREAD_WAIT_SECONDS, self._dispatcher.seconds_left())
             self._dispatcher.timer.wait(

@@ -5,11 +5,15 @@ from __future__ import annotations
 import logging
 import math
 import os
+from collections.abc import Callable, Iterator
+from functools import partial
 from itertools import count
+
+from attrs import define
 
 from buquet.client.queue import Queue
 from buquet.errors import TooManyLostThreads
-from buquet.events.hooks import HookCall
+from buquet.events.hooks import Call, HookCall
 from buquet.handlers.hooks import TaskHooks
 from buquet.worker.claim.claimed_batch import ClaimContext
 from buquet.worker.claim.claims import Claims
@@ -20,17 +24,37 @@ from buquet.worker.execute.isolation.children import ChildPool
 from buquet.worker.execute.processes import exit_if_forked
 from buquet.worker.execute.runner import Runner
 from buquet.worker.execute.tracebacks import exc_info
-from buquet.worker.execute.watchdog import TimedAttempt, TimedCall, TimedHook, Watchdog
+from buquet.worker.execute.watchdog import TimedAttempt, TimedCall, Watchdog
 from buquet.worker.heartbeat import Heartbeat
 from buquet.worker.jobs import Claim, Outcome, must_run_alone, released
 from buquet.worker.messages import Candidate, WaitReason
-from buquet.worker.run.threads import Threads
+from buquet.worker.run.threads import Group, Threads
 from buquet.worker.settings import Settings
 
 logger = logging.getLogger("buquet.worker.run")  # users filter their logs by this name
 
 STUCK_HOOK_SECONDS = 300.0
-"""How long a pool thread may stay in one hook before it is replaced."""
+"""How long a thread may stay in one hook before it is replaced."""
+
+LOST_HOOK_SECONDS = 900.0
+"""After this long in one hook, a thread counts toward `TooManyLostThreads`. If it did as soon as it
+is replaced, that error would cut off hooks that are merely slow."""
+
+
+@define(eq=False)
+class TimedHook(TimedCall):
+    """A call of a hook by a thread of the worker."""
+
+    hook_call: HookCall
+    begun_at: float
+    group: Group
+    resume: Callable[[], None]
+    """The loop of the calling thread, for a thread that replaces it."""
+    is_interrupted: bool = True
+    """True from the start, so that the watchdog goes straight to abandoning the thread."""
+
+    def __str__(self) -> str:
+        return f"the hook {self.hook_call}"
 
 
 class Pool:
@@ -60,7 +84,8 @@ class Pool:
         self._task_numbers = count(1)
         self.is_at_max_tasks = False
         self._handlers_give_up_at = math.inf
-        self._stuck_hooks: list[TimedCall] = []
+        self._is_lingering = False
+        self._stuck_hooks: list[TimedHook] = []
         self.watchdog = Watchdog(context.ledger.store.clock, self._abandon)
         self._runner = Runner(
             queue=queue,
@@ -82,18 +107,25 @@ class Pool:
         hooks = self._queue.hooks
         if not hooks.has_pending():
             return True
-        for call in hooks.take_each_pending():
+        return self._call_hooks(hooks.take_each_pending(), Group.POOL, self.do_jobs_until_closed)
+
+    def call_hooks_outside_pool(self, calls: Iterator[Call]) -> None:
+        """Make these calls under the watchdog. Each hook thread runs this."""
+        self._call_hooks(calls, Group.HOOKS, partial(self.call_hooks_outside_pool, calls))
+
+    def _call_hooks(self, calls: Iterator[Call], group: Group, resume: Callable[[], None]) -> bool:
+        clock = self._ledger.store.clock
+        for call in calls:
             if not isinstance(call, HookCall):  # a log line
                 call()
-            elif not self._call_hook(call):
+            elif not self._call_hook(TimedHook(call, clock.monotonic(), group, resume)):
                 return False
         return True
 
-    def _call_hook(self, call: HookCall) -> bool:
-        timed = TimedHook(call)
+    def _call_hook(self, timed: TimedHook) -> bool:
         self.watchdog.arm(timed, STUCK_HOOK_SECONDS)
         try:
-            call()
+            timed.hook_call()
         finally:
             exit_if_forked(self._pid)
             self.watchdog.disarm(timed)
@@ -169,6 +201,14 @@ class Pool:
         grace = self._settings.grace.total_seconds()
         self._handlers_give_up_at = self._ledger.store.clock.monotonic() + grace
 
+    def report_lingering(self) -> None:
+        """Report, once, that threads are idle while the last tasks outlast the grace period."""
+        if not self.is_at_max_tasks or self._is_lingering or not self._is_stopping():
+            return
+        if 0 < len(self._claims.all()) < self._settings.threads:
+            self._is_lingering = True
+            self._settings.on_lingering()
+
     def _finish(self, outcome: Outcome) -> None:
         if outcome.claim.has_changed_pauses:
             self._ledger.control.note_own_pause_change()
@@ -198,10 +238,16 @@ class Pool:
     def _abandon(self, call: TimedCall) -> None:
         if isinstance(call, TimedAttempt):
             self._abandon_attempt(call)
-        else:
+        elif isinstance(call, TimedHook):
             self._abandon_hook(call)
-        if self._threads.lost > self._settings.threads:
+        if self._threads.lost - self._count_slow_hooks() > self._settings.threads:
             self._threads.fail(TooManyLostThreads(self._threads.lost))
+
+    def _count_slow_hooks(self) -> int:
+        """Count the hooks in replaced threads that may yet return. A burst waits for them all."""
+        now = self._ledger.store.clock.monotonic()
+        limit = math.inf if self._context.is_burst else LOST_HOOK_SECONDS
+        return sum(not hook.is_over and now - hook.begun_at < limit for hook in self._stuck_hooks)
 
     def _abandon_attempt(self, attempt: TimedAttempt) -> None:
         """Replace a thread that ignores its timeout. The new thread writes the attempt's result."""
@@ -222,10 +268,10 @@ class Pool:
             stuck.__traceback__ = None  # or this thread would keep the handler's variables alive
             self.do_jobs_until_closed()
 
-        self._threads.replace_lost_thread(serve)
+        self._threads.replace_lost_thread(Group.POOL, serve)
         self._threads.forget(attempt.thread)
 
-    def _abandon_hook(self, hook: TimedCall) -> None:
+    def _abandon_hook(self, hook: TimedHook) -> None:
         """Replace a thread that is stuck in a hook. A stop still gives it the grace period."""
         logger.warning(
             "A thread has been in %s for %.0f s and was abandoned; the hook goes on.",
@@ -237,6 +283,6 @@ class Pool:
 
         def serve() -> None:
             self._heartbeat.counters["lost_threads"] += 1
-            self.do_jobs_until_closed()
+            hook.resume()
 
-        self._threads.replace_lost_thread(serve)
+        self._threads.replace_lost_thread(hook.group, serve)

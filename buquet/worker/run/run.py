@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import math
-import os
 from collections.abc import Callable
 from functools import partial
 
@@ -26,7 +25,6 @@ from buquet.worker.claim.claims import Claims
 from buquet.worker.claim.shared_limits import SharedLimits
 from buquet.worker.dispatcher import Dispatcher
 from buquet.worker.execute.isolation.children import ChildPool
-from buquet.worker.execute.processes import exit_if_forked
 from buquet.worker.handlers import HandlerRegistry
 from buquet.worker.health import HealthFile
 from buquet.worker.heartbeat import Heartbeat
@@ -82,7 +80,6 @@ class Run:
         self._burst = burst
         self._sweep_interval = None if burst else settings.sweep_interval
         self._ends_at = ends_at
-        self._pid = os.getpid()
         self.is_stoppable = False
         """Whether the run reacts to `stop`. It does not during startup and shutdown hooks."""
         self._set_up_claiming(registry)
@@ -155,6 +152,7 @@ class Run:
             children=self._children,
         )
         self.poller.has_stuck_hooks = self.pool.has_stuck_hooks
+        self.poller.before_wait = self.pool.report_lingering
         self._hook_threads = HookThreads(clock)
         self._stop_sweeps = clock.event()
         self._expiry = Expiry(
@@ -259,9 +257,9 @@ class Run:
             sweep = partial(sweeper.run, self._stop_sweeps, interval=interval)
             start(Group.SWEEPS, sweep, "sweeper")
             start(Group.SWEEPS, self._expiry.run, "expiry")
-            serve = partial(self._hook_threads.serve, partial(exit_if_forked, self._pid))
             for _ in range(hook_threads.THREAD_COUNT):
-                start(Group.HOOKS, serve)
+                calls = self._hook_threads.calls_for_thread()
+                start(Group.HOOKS, partial(self.pool.call_hooks_outside_pool, calls))
 
     def _plan_schedules(self) -> None:
         if self._settings.sweep_interval is None and not self._burst:

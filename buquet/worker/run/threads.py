@@ -94,13 +94,13 @@ class Threads:
         """Delete old entries in the background."""
         self.start_or_call(Group.SWEEPS, delete, "delete")
 
-    def replace_lost_thread(self, serve: Callable[[], None]) -> None:
-        """Count a thread of the pool as lost, and start another in its place.
+    def replace_lost_thread(self, group: Group, serve: Callable[[], None]) -> None:
+        """Count a thread as lost, and start another in its place.
 
         Raises:
             RuntimeError: if the system has no more threads.
         """
-        self.start(Group.POOL, serve)
+        self.start(group, serve)
         with self._lock:
             self.lost += 1
 
