@@ -25,6 +25,9 @@ class FakeClock:
         skew: added to the wall time, to simulate a machine whose clock is wrong.
     """
 
+    is_fake = True
+    """Tells workers that a jump of this clock is no outage, so they recover dead peers at once."""
+
     def __init__(
         self,
         start: datetime = START,

@@ -30,7 +30,7 @@ from buquet.testing.faults import Call
 from buquet.worker.jobs import Claim, Outcome
 from buquet.worker.messages import Candidate
 from buquet.worker.run.run import Run
-from tests.support.helpers import World
+from tests.support.helpers import World, wait_until
 
 LOOPS = 3
 """The threads of a worker that wait for a time: poller, heartbeat, watchdog."""
@@ -529,3 +529,16 @@ def test_a_drain_runs_the_other_batches_if_one_stays_unavailable(world, store):
     worker.drain()
 
     assert runs == [1, 2]
+
+
+def test_a_jump_of_a_fake_clock_is_no_outage(world, store):
+    queue = world.queue()
+    task = queue.submit("job", max_retries=0)
+    claim_all(worker_on(world, store))  # this worker then dies
+    heir = world.worker(threads=1, sweep_interval=10)
+    with at_work(heir):
+        world.clock.await_waiters(LOOPS + 2)  # also the sweeper and the expiry thread
+
+        world.clock.advance(hours=1)
+
+        wait_until(lambda: queue.get(task.id).status is TaskStatus.FAILED)
