@@ -33,6 +33,7 @@ from buquet.cli.app import app
 from buquet.cli.settings import configurable_options
 from buquet.client.query.selection import Filters
 from buquet.client.schedules import ScheduleOptions
+from buquet.contrib.flask_loading import SITE_COMMAND_VARIABLE
 from buquet.handlers.handler import HandlerOptions
 from buquet.handlers.options import Deadline, SubmitOptions
 from buquet.process.exporter import PROCESS_NUMBER_VARIABLE as METRICS
@@ -243,6 +244,7 @@ def test_environment_variables_that_are_named_are_read() -> None:
     assert set(VARIABLE.findall(text)) - read - of_boto3 - of_flask == {
         LIFELINE,
         METRICS,
+        SITE_COMMAND_VARIABLE,
         SITE_URL_VARIABLE,
         SYS_PATH_VARIABLE,
         TEST_STORE_VARIABLE,
