@@ -161,6 +161,8 @@ class StoreClock:
         self._last_returned = EPOCH
         self._warned = False
         self._wall_lead = 0.0
+        self.responses = 0
+        """About how many responses it has observed."""
         self.jumped_at: float | None = None
         """When a jump of the wall clock was noticed, until the time is known again."""
 
@@ -170,11 +172,16 @@ class StoreClock:
         self._detect_clock_jump()
         return self._is_known or self._undated_count >= MAX_RESPONSES_WITHOUT_DATE
 
+    def stop_asking(self) -> None:
+        """Count as synced, since the store has not reported its response."""
+        self._undated_count = MAX_RESPONSES_WITHOUT_DATE
+
     def observe(self, date: datetime | None, sent: float, received: float) -> None:
         """Update the estimate of the store's time from the `Date` header of one response.
 
         If several responses have no date, the local time is used.
         """
+        self.responses += 1
         if date is None:
             self._undated_count += 1
             if self._undated_count == MAX_RESPONSES_WITHOUT_DATE and not self._is_known:

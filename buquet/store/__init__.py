@@ -1,6 +1,7 @@
 """Stores: memory, SQLite and S3 behind one protocol."""
 
 from buquet.store.base import COMMIT_TIME_LIMIT, PAGE, Change, Conflict, Listed, Store, Stored, walk
+from buquet.store.bucket import BucketStore
 from buquet.store.check import check_deleting, check_store
 from buquet.store.location import open_store
 from buquet.store.memory import MemoryStore
@@ -8,6 +9,7 @@ from buquet.store.memory import MemoryStore
 __all__ = [
     "COMMIT_TIME_LIMIT",
     "PAGE",
+    "BucketStore",
     "Change",
     "Conflict",
     "Listed",

@@ -141,7 +141,7 @@ class Journal:
 
 
 def journal_of(store: Store) -> Journal | None:
-    """Return a store's journal. Only S3 has one: other stores can list all their keys quickly."""
+    """Return the journal of a `BucketStore`, also through a wrapper. Other stores have none."""
     journal: Journal | None = getattr(store, "entry_journal", None)
     return journal
 

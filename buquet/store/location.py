@@ -146,7 +146,7 @@ def url_of(store: Store) -> str:
 
 def is_bucket(store: Store) -> bool:
     """Return whether a store is known to be a bucket, so that each request takes a round trip."""
-    return hasattr(store, "bucket")
+    return bool(getattr(store, "is_bucket", hasattr(store, "bucket")))
 
 
 def require_separate(source: Store, target: Store) -> None:

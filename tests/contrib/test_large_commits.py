@@ -49,6 +49,7 @@ class WatchedBucket(BucketView):
     def __init__(self, name, clock):
         super().__init__(MemoryStore(clock=clock))
         self.bucket = name
+        self.is_bucket = True
         self.before_commit = lambda _: None
         self.most_under_way = 0
         self._under_way = set()

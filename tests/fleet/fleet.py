@@ -19,28 +19,24 @@ from attrs import evolve
 from buquet import Queue, StoreAccessDenied, Worker
 from buquet.client.submit import build, insert
 from buquet.core.keys import CONTROL, DOORBELL
-from buquet.store import Conflict, MemoryStore, Store
-from buquet.store.base import commit_in_steps
-from buquet.store.journal import JOURNAL, Journal
-from buquet.store.s3.store import PendingDeletes
+from buquet.store import Conflict, MemoryStore
+from buquet.store.journal import JOURNAL
 from tests.fleet.cloud import Cloud
 from tests.simulation.engine import Process, SimClock
 from tests.simulation.run import simulated
+from tests.support.bucket import MemoryBucket
 
 PRICES = {"put": 5e-6, "list": 5e-6, "get": 4e-7}
 MONTH = 30 * 86400
 
 
-class Remote(Store):
+class Remote(MemoryBucket):
     """One process's view of the bucket. It counts requests, and drops entries as on S3."""
 
     def __init__(self, fleet, process, latency, denied=()):
         self.fleet, self.latency, self.denied = fleet, latency, denied
-        self.clock = SimClock(process)
         keeps_journal = fleet.keeps_journal and not self.shares_commits
-        self.entry_journal = Journal(self) if keeps_journal else None
-        delete = self.entry_journal.record_and_delete if self.entry_journal else self.delete
-        self._drops = PendingDeletes(delete, self.clock)
+        super().__init__(SimClock(process), keeps_journal=keeps_journal)
 
     def _send(self, operation, *arguments, **options):
         self.fleet.calls[operation] += 1
@@ -68,7 +64,7 @@ class Remote(Store):
         return self._send("put", *arguments, **options)
 
     def list(self, *arguments, **options):
-        self._drops.flush_if_due()
+        self._pending_deletes.flush_if_due()
         return self._send("list", *arguments, **options)
 
     def delete(self, keys):
@@ -77,17 +73,6 @@ class Remote(Store):
 
     def delete_if(self, *arguments):
         return self._send("delete_if", *arguments)
-
-    def commit(self, change):
-        response = commit_in_steps(self, change, self._drops.add)
-        self._drops.flush_if_due()
-        return response
-
-    def flush(self):
-        self._drops.flush()
-
-    def now(self):
-        return self.clock.now()
 
 
 class Fleet:
@@ -221,7 +206,7 @@ def without_journal():
     """Have new fleets delete entries as 0.6 does: without records, and without waiting for more."""
     with (
         mock.patch.object(Fleet, "keeps_journal", False),
-        mock.patch("buquet.store.s3.store.ENTRY_DELETE_DELAY_SECONDS", 1),
+        mock.patch("buquet.store.bucket.ENTRY_DELETE_DELAY_SECONDS", 1),
         mock.patch("buquet.worker.claim.chores.MAX_ENTRY_DELETE_DELAY_SECONDS", 0),
     ):
         yield

@@ -41,7 +41,7 @@ CONSTANTS = {
     "cover": ["core.doorbell.MAX_COVER_SECONDS"],
     "deadlines": ["worker.scheduler.deadlines.MAX_TRACKED_ENTRIES"],
     "local control gap": ["worker.heartbeat.LOCAL_CONTROL_GAP_SECONDS"],
-    "delete delay": ["store.s3.store.ENTRY_DELETE_DELAY_SECONDS"],
+    "delete delay": ["store.bucket.ENTRY_DELETE_DELAY_SECONDS"],
     "long delete delay": ["worker.claim.chores.MAX_ENTRY_DELETE_DELAY_SECONDS"],
     "cancel notes": ["core.records.MAX_CANCEL_NOTES"],
     "late at once": ["worker.scheduler.deadlines.MAX_LATE_BATCHES"],

@@ -12,7 +12,6 @@ from typing import Any, TypeVar
 
 from attrs import define, field
 
-from buquet.clock import StoreClock
 from buquet.core.keys import DOORBELL
 from buquet.errors import (
     StoreAccessDenied,
@@ -22,11 +21,11 @@ from buquet.errors import (
     StoreUnclear,
 )
 from buquet.ledger import control
-from buquet.store import Change, Conflict, Listed, Store, Stored
-from buquet.store.base import COMMIT_TIME_LIMIT, PAGE, commit_in_steps
+from buquet.store import Change, Conflict, Listed, Stored
+from buquet.store.base import COMMIT_TIME_LIMIT, PAGE
+from buquet.store.bucket import CLOCK_PROBE_KEY, BucketStore
 from buquet.store.check import PREFIX as CHECKS
-from buquet.store.journal import JOURNAL, START_KEY, Journal
-from buquet.store.s3.store import CLOCK_PROBE_KEY, PendingDeletes
+from buquet.store.journal import JOURNAL, START_KEY
 from buquet.testing import Crash
 from tests.simulation.engine import START, Fiber, Process, SimClock, current, sleep_until
 from tests.simulation.plan import Fate
@@ -53,7 +52,7 @@ class Call:
 
 
 @define(eq=False)
-class SimStore(Store):
+class SimStore(BucketStore):
     """A store behind a network; its time is known from its answers, as on S3."""
 
     process: Process
@@ -65,7 +64,6 @@ class SimStore(Store):
     denied: tuple[str, ...] = ()
     """The operations that it may not use on the doorbell; and `journal`, if it may not use that."""
     has_slow_journal: bool = False
-    entry_journal: Journal | None = field(init=False)
     calls: int = 0
     """Without those for the doorbell."""
     doorbell_calls: int = 0
@@ -82,20 +80,16 @@ class SimStore(Store):
     last_look_at: str = ""
     """The key of that read."""
     clock: SimClock = field(init=False)
-    _store_clock: StoreClock = field(init=False)
     _told: tuple[float | None, datetime] = (None, START)
     """When `now` was last asked, and its answer. A thread asks many times in each turn."""
-    _drops: PendingDeletes = field(init=False)
+    is_bucket = False  # a prune's early check of the store would shift the calls of kept plans
 
     def __attrs_post_init__(self) -> None:
-        self.clock = SimClock(self.process)
-        self._store_clock = StoreClock(self.clock)
-        self.entry_journal = Journal(self)
-        self._drops = PendingDeletes(partial(self._drop, self.entry_journal), self.clock)
+        BucketStore.__init__(self, clock=SimClock(self.process))
 
-    def _drop(self, journal: Journal, keys: Sequence[str]) -> None:
+    def _delete_old_entries(self, keys: Sequence[str]) -> None:
         try:
-            journal.record_and_delete(keys)
+            super()._delete_old_entries(keys)
         except StoreError:  # without their record, the delete is not even sent
             self.server.undeleted.update(keys)
             raise
@@ -152,11 +146,9 @@ class SimStore(Store):
         for key in change.drop:
             self.server.droppers[key].append(self.process)
         try:
-            answer = commit_in_steps(self, change, self._drops.add)
+            return super().commit(change)
         finally:
             del self._changes[current()]
-        self._drops.flush_if_due()
-        return answer
 
     def _is_late(self, begun: float | None) -> bool:
         return begun is not None and self.clock.monotonic() - begun > COMMIT_TIME_LIMIT
@@ -178,7 +170,7 @@ class SimStore(Store):
         return self._call("delete", key, partial(self.server.delete_if, key, etag), is_write=True)
 
     def list(self, prefix: str, *, after: str = "", limit: int = PAGE) -> list[Listed]:
-        self._drops.flush_if_due()
+        self._pending_deletes.flush_if_due()
         self.lists += 1
         return self._call(
             "list", prefix, partial(self.server.list, prefix, after=after, limit=limit)
@@ -190,16 +182,6 @@ class SimStore(Store):
                 self.get(CLOCK_PROBE_KEY)
             self._told = self.process.engine.time, self._store_clock.now()
         return self._told[1]
-
-    def latest(self) -> datetime:
-        self.now()
-        return self._store_clock.latest()
-
-    def flush(self) -> None:
-        self._drops.flush()
-
-    def close(self) -> None:
-        self.flush()
 
     # --- the network
 

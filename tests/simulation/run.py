@@ -73,7 +73,7 @@ FAMILIES = {
 THREADED = (
     "clock",
     "concurrency.group_commit",
-    "store.s3.store",
+    "store.bucket",
     "worker.claim.claimed_batch",
     "worker.dispatcher",
     "worker.execute.isolation.children",

@@ -6,27 +6,39 @@ from collections import Counter
 from attrs import evolve
 
 from buquet import Queue, StoreAccessDenied
-from buquet.store import PAGE, Store
-from buquet.store.base import commit_in_steps
-from buquet.store.journal import Journal
-from buquet.store.s3.store import PendingDeletes
+from buquet.store import PAGE, BucketStore
 from tests.support.helpers import World
 
 
-class BucketView(Store):
-    """One process's connection. Entries that it has not deleted when it is dropped stay for good.
+class MemoryBucket(BucketStore):
+    """The base of buckets in memory. Without `keeps_journal`, it deletes entries as 0.6 does."""
 
-    Without `keeps_journal`, it deletes entries as 0.6 does.
-    """
+    is_bucket = False  # tests submit in loops, and count the requests of prunes
+
+    def __init__(self, clock, *, keeps_journal):
+        super().__init__(clock=clock)
+        if not keeps_journal:
+            self.entry_journal = None
+
+    def _delete_old_entries(self, keys):
+        delete = super()._delete_old_entries if self.entry_journal else self.delete
+        delete(keys)
+
+    def now(self):
+        return self.clock.now()
+
+    def latest(self):
+        return self.now()
+
+
+class BucketView(MemoryBucket):
+    """One process's connection. Entries that it has not deleted when it is dropped stay."""
 
     def __init__(self, bucket, *, keeps_journal=True, denied=None):
-        self.clock = bucket.clock
+        super().__init__(bucket.clock, keeps_journal=keeps_journal)
         self.requests = Counter()
         self._bucket = bucket
         self._denied = denied
-        self.entry_journal = Journal(self) if keeps_journal else None
-        delete = self.entry_journal.record_and_delete if keeps_journal else self.delete
-        self._drops = PendingDeletes(delete, self.clock)
 
     def _count(self, operation, key):
         self.requests[operation] += 1
@@ -42,7 +54,7 @@ class BucketView(Store):
         return self._bucket.put(key, body, **options)
 
     def list(self, prefix, *, after="", limit=PAGE):
-        self._drops.flush_if_due()
+        self._pending_deletes.flush_if_due()
         self._count("list", prefix)
         page = self._bucket.list(prefix, after=after, limit=limit)
         return [evolve(each, modified=each.modified.replace(microsecond=0)) for each in page]
@@ -55,20 +67,6 @@ class BucketView(Store):
     def delete_if(self, key, etag):
         self._count("delete", key)
         return self._bucket.delete_if(key, etag)
-
-    def commit(self, change):
-        answer = commit_in_steps(self, change, self._drops.add)
-        self._drops.flush_if_due()
-        return answer
-
-    def flush(self):
-        self._drops.flush()
-
-    def close(self):
-        self.flush()
-
-    def now(self):
-        return self.clock.now()
 
 
 class Bucket(World):

@@ -10,8 +10,8 @@ from attrs import frozen
 
 from buquet.core import keys
 from buquet.core.payload import MAX_PAYLOAD_BYTES
+from buquet.store.bucket import CLOCK_PROBE_KEY
 from buquet.store.journal import JOURNAL
-from buquet.store.s3.store import CLOCK_PROBE_KEY
 
 Rule = dict[str, Any]
 RulePredicate = Callable[[Rule], object]

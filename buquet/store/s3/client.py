@@ -23,11 +23,11 @@ from attrs import define, field
 from buquet.clock import Clock, StoreClock
 from buquet.concurrency.hosts import use_patched_ssl_in
 from buquet.errors import ConfigurationError, StoreMisconfigured
+from buquet.store.bucket import READ_TIMEOUT_SECONDS
 from buquet.store.s3.errors import ErrorKind, check_response, classify
 from buquet.store.s3.session import new_session
 
 CONNECT_TIMEOUT_SECONDS = 5
-READ_TIMEOUT_SECONDS = 10
 
 RESEND_STALLED_AFTER_SECONDS = 2.0
 """A small request is sent again after this long without a response."""
@@ -48,6 +48,7 @@ class S3Client:
     """
 
     _clock: Clock
+    _store_clock: StoreClock
     _on_request: Callable[[str], None] | None
     _user_client: Any
     _user_session: Any
@@ -68,7 +69,9 @@ class S3Client:
 
     def __attrs_post_init__(self) -> None:
         has_user_client = self._user_client is not None
-        self.hooks = RequestHooks(self._clock, self._on_request, stops_retries=has_user_client)
+        self.hooks = RequestHooks(
+            self._clock, self._store_clock, self._on_request, stops_retries=has_user_client
+        )
         if has_user_client:
             if not hasattr(self._user_client, "get_object"):
                 raise ConfigurationError(
@@ -223,9 +226,14 @@ class RequestHooks:
     """
 
     def __init__(
-        self, clock: Clock, on_request: Callable[[str], None] | None, *, stops_retries: bool
+        self,
+        clock: Clock,
+        store_clock: StoreClock,
+        on_request: Callable[[str], None] | None,
+        *,
+        stops_retries: bool,
     ) -> None:
-        self.store_clock = StoreClock(clock)
+        self.store_clock = store_clock
         self._clock = clock
         self._on_request = on_request
         self._stops_retries = stops_retries

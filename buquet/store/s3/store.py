@@ -2,23 +2,18 @@
 
 from __future__ import annotations
 
-import logging
-import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextvars import ContextVar, copy_context
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Any
 
 from attrs import frozen
 
-from buquet.clock import Clock, SystemClock
-from buquet.concurrency.fork import Forkable, detect_unhooked_fork, watch_forks
-from buquet.concurrency.threads import taking_turns
+from buquet.clock import Clock
+from buquet.concurrency.fork import detect_unhooked_fork
 from buquet.errors import (
     ConfigurationError,
     StoreError,
-    StoreUnavailable,
     StoreUnclear,
     StoreUnsuitable,
     in_seconds,
@@ -26,38 +21,23 @@ from buquet.errors import (
 from buquet.store.base import (
     PAGE,
     BusyStoreUnclear,
-    Change,
     Conflict,
     Listed,
-    Store,
     Stored,
-    commit_in_steps,
 )
-from buquet.store.journal import Journal
-from buquet.store.patience import RetryTimer, begin_operation, is_in_operation
+from buquet.store.bucket import MAX_KEYS_PER_DELETE, BucketStore, is_committing
+from buquet.store.patience import RetryTimer
 from buquet.store.s3.client import S3Client, content_md5
 from buquet.store.s3.errors import ErrorKind, classify, message_of, retry_after, to_store_error
-
-logger = logging.getLogger(__name__)
-
-ENTRY_DELETE_DELAY_SECONDS = 5.0
-"""How long the deletion of an outdated index entry is delayed, so that one request can delete
-many. A worker mostly flushes sooner."""
 
 MAX_THREADS = 1008
 """The default size of the connection pool: one for each thread that a worker may have, and some for
 its background threads. Connections are opened as needed, so a high limit costs nothing; with a low
 one, some are discarded under load."""
 
-MAX_KEYS_PER_DELETE = 1000
-"""The limit of one DeleteObjects request."""
-
 MAX_KEYS_DELETED_ONE_BY_ONE = 3
 """Up to this many keys are deleted one by one. AWS closes the connection after a DeleteObjects, and
 a new connection costs three round trips."""
-
-CLOCK_PROBE_KEY = "locks/none"
-"""A key that never exists. Reading it yields the store's time, and needs only read access."""
 
 CREDENTIAL_ERRORS = (ErrorKind.STALE_CREDENTIALS, ErrorKind.NO_CREDENTIALS)
 """The errors that a new client may fix: boto3 looks for credentials only when it creates one."""
@@ -65,10 +45,8 @@ CREDENTIAL_ERRORS = (ErrorKind.STALE_CREDENTIALS, ErrorKind.NO_CREDENTIALS)
 DIRECTORY_BUCKET_SUFFIXES = ("--x-s3", "--xa-s3")
 """The name suffixes of AWS's directory buckets and their access points."""
 
-_is_committing = ContextVar("buquet_is_committing", default=False)
 
-
-class S3Store(Store, Forkable):
+class S3Store(BucketStore):
     """Objects in a bucket, all under an optional prefix.
 
     Credentials, region, endpoint and proxies come from boto3's own chain, unless they are given
@@ -91,8 +69,6 @@ class S3Store(Store, Forkable):
         on_request: called with `get`, `put`, `list` or `delete` for each request sent.
     """
 
-    has_connections = True
-
     def __init__(  # noqa: PLR0913 -- one keyword for each setting
         self,
         bucket: str,
@@ -113,10 +89,8 @@ class S3Store(Store, Forkable):
                 f"{bucket!r} is a directory bucket (S3 Express One Zone). It does not list keys in "
                 "order, so workers could not find tasks. Use a general purpose bucket."
             )
-        self.clock: Clock = clock or SystemClock()
         self.bucket = bucket
         self.prefix = f"{prefix.strip('/')}/" if prefix.strip("/") else ""
-        self.give_up_after = in_seconds(give_up_after)
         self._wants_bare_etags: dict[str, bool] = {}
         """Whether the store needs etags without quotes, by operation, once an `If-Match` has
         succeeded."""
@@ -125,7 +99,6 @@ class S3Store(Store, Forkable):
         version id of a write would not tell, since R2 sends one without keeping versions."""
         self._new_client = partial(
             S3Client,
-            clock=self.clock,
             on_request=on_request,
             user_client=client,
             user_session=session,
@@ -133,18 +106,13 @@ class S3Store(Store, Forkable):
             endpoint_url=endpoint_url,
             region_name=region_name,
             threads=threads,
-            give_up_after=self.give_up_after,
+            give_up_after=in_seconds(give_up_after),
         )
-        self.entry_journal = Journal(self)
-        self._init_process_state()
-        watch_forks(self)
+        super().__init__(give_up_after=give_up_after, clock=clock)
 
     def _init_process_state(self) -> None:
-        """Create what a forked child must not share: the client, locks and pending deletes."""
-        self._client = self._new_client()
-        self._pending_deletes = PendingDeletes(self.entry_journal.record_and_delete, self.clock)
-        self._sync_error: StoreError | None = None
-        self._unresolved_jump: float | None = None
+        super()._init_process_state()
+        self._client = self._new_client(clock=self.clock, store_clock=self._store_clock)
 
     def __repr__(self) -> str:
         return f"<S3Store s3://{self.bucket}/{self.prefix}>"
@@ -186,18 +154,6 @@ class S3Store(Store, Forkable):
         else:
             response = self._request("put_object", params)
         return Conflict() if isinstance(response, ErrorKind) else str(response["ETag"])
-
-    def commit(self, change: Change) -> str | Conflict:
-        """Write the new entries, and put the object if its condition holds.
-
-        The old entries are recorded in the journal and deleted a little later, in bulk.
-        """
-        begin_operation(self.clock)  # in the copy, later calls would not see when it began
-        context = copy_context()
-        context.run(_is_committing.set, True)
-        etag = context.run(commit_in_steps, self, change, self._pending_deletes.add)
-        self._pending_deletes.flush_if_due()
-        return etag
 
     def delete(self, keys: Iterable[str]) -> None:
         """Delete objects in bulk; missing ones are fine."""
@@ -271,49 +227,6 @@ class S3Store(Store, Forkable):
                 f"{error.args[0]} in listings", f"The {self._describe()} lists objects without it."
             ) from error
 
-    def now(self) -> datetime:
-        """Return the store's time. This sends a request on first use, and after a clock jump.
-
-        If the request after a jump fails, the error is raised only inside an operation (see
-        `with_shared_deadline`). Other callers, such as a worker's loops, get the earlier estimate
-        until some request gets a response.
-        """
-        clock = self._client.hooks.store_clock
-        if clock.is_synced:
-            return clock.now()
-        jump = clock.jumped_at
-        if jump is None or is_in_operation():
-            self._sync_clock()
-        elif jump != self._unresolved_jump:
-            try:
-                self._sync_clock()
-            except StoreError:
-                self._unresolved_jump = jump
-        return clock.now()
-
-    def latest(self) -> datetime:
-        """Return the latest time that the store's clock may show."""
-        self.now()
-        return self._client.hooks.store_clock.latest()
-
-    def _sync_clock(self) -> None:
-        """Ask the store for its time. Threads that wait for a failing request share its error."""
-        error_before_wait = self._sync_error
-        self._start_retry_timer()  # the wait for another thread counts, too
-        with taking_turns(self):
-            if self._sync_error is not None and self._sync_error is not error_before_wait:
-                raise self._sync_error  # another thread has just failed
-            try:
-                while not self._client.hooks.store_clock.is_synced:
-                    self.get(CLOCK_PROBE_KEY)
-            except StoreError as error:
-                self._sync_error = error
-                raise
-
-    def flush(self) -> None:
-        """Delete the old index entries that commits have left queued for deletion in bulk."""
-        self._pending_deletes.flush()
-
     def close(self) -> None:
         """Flush, and close the connections. The store can still be used."""
         self.flush()
@@ -326,10 +239,6 @@ class S3Store(Store, Forkable):
     def after_fork_in_parent(self) -> None:
         """Let other threads create clients again."""
         self._client.lock.release()
-
-    def after_fork_in_child(self) -> None:
-        """Replace the parent's client, locks and pending deletes."""
-        self._init_process_state()
 
     def _request_if_match(self, operation: str, params: dict[str, Any], etag: str) -> Any:
         """Make a request on the condition of an etag, in the form that this store accepts.
@@ -368,13 +277,7 @@ class S3Store(Store, Forkable):
             raise
         except Exception as error:
             raise to_store_error(error, classify(error), self._describe(), "a client") from error
-        timer = RetryTimer(self.clock, self.give_up_after)
-        if timer.is_over:
-            raise StoreUnavailable(
-                f"The {self._describe()} took more than {self.give_up_after} seconds for one "
-                "operation. Try again later, or raise give_up_after."
-            )
-        return timer
+        return super()._start_retry_timer()
 
     def _send(
         self, operation: str, params: dict[str, Any], timer: RetryTimer, *, can_resend: bool
@@ -394,7 +297,7 @@ class S3Store(Store, Forkable):
         is_write = operation == "put_object"
         is_conditional = is_write and bool(expected)
         # The caller of a commit checks whether an unclear write took effect, and else repeats it.
-        can_resend = not is_conditional or _is_committing.get()
+        can_resend = not is_conditional or is_committing.get()
         params = {"Bucket": self.bucket, **params}
         timer = self._start_retry_timer()
         is_renewed = False
@@ -442,47 +345,6 @@ def _unclear_error_class(
 def _to_utc(moment: datetime) -> datetime:
     """Convert a store's timestamp to UTC. Without a zone, it is in UTC already."""
     return moment.astimezone(UTC) if moment.tzinfo else moment.replace(tzinfo=UTC)
-
-
-class PendingDeletes:
-    """The keys of outdated index entries, waiting to be deleted in bulk.
-
-    It is harmless if some are never deleted, because the process dies or the store fails: a worker
-    or sweeper that finds such a key deletes it. So errors are not raised here.
-    """
-
-    def __init__(self, delete: Callable[[Sequence[str]], None], clock: Clock) -> None:
-        self._delete = delete
-        self._clock = clock
-        self._lock = threading.Lock()
-        self._keys: list[str] = []
-        self._due = 0.0
-
-    def add(self, keys: Sequence[str]) -> None:
-        """Queue keys for the next bulk delete."""
-        with self._lock:
-            if not self._keys:
-                self._due = self._clock.monotonic() + ENTRY_DELETE_DELAY_SECONDS
-            self._keys += keys
-
-    def flush_if_due(self) -> None:
-        """Delete the keys if the oldest has waited long enough, or if they fill a request."""
-        is_full = len(self._keys) >= MAX_KEYS_PER_DELETE
-        if is_full or (self._keys and self._clock.monotonic() >= self._due):
-            self.flush()
-
-    def flush(self) -> None:
-        """Delete the waiting keys now."""
-        with self._lock:
-            keys, self._keys = self._keys, []
-        try:
-            self._delete(keys)
-        except StoreError as error:
-            logger.warning(
-                "Old entries could not be deleted (%d). A sweep will do it: %s",
-                len(keys),
-                error,
-            )
 
 
 @frozen
