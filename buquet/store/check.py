@@ -22,8 +22,6 @@ WRITE_FEATURES = (CREATE_FEATURE, UPDATE_FEATURE)
 DELETE_FEATURE = "deleting only what is unchanged (If-Match)"
 UPDATE_EXISTING_FEATURE = "updating only what exists (If-Match)"
 
-WRONG_ETAG = f'"{"0" * 32}"'
-
 TRIES = 5
 """How often a check runs, each time on a new key, if the network may have caused its failure."""
 
@@ -151,18 +149,27 @@ def _put_once(store: Store, key: str, etag: str | None, body: bytes) -> str | Co
 
 
 def _check_delete(store: Store, key: str) -> None:
-    etag = store.put(key, b"1")
-    is_gone = store.delete_if(key, WRONG_ETAG) or store.get(key) is None
-    _require(not is_gone, DELETE_FEATURE, "deleted an object with an etag that it never had")
+    outdated_etag = _put(store, key, b"1", if_match=None)
+    etag = _put(store, key, b"2", if_match=outdated_etag)
+    if outdated_etag is None or etag is None:
+        raise _UnexpectedRefusal(UPDATE_FEATURE, "refused a write although its condition held")
+    is_gone = store.delete_if(key, outdated_etag) or store.get(key) is None
+    _require(not is_gone, DELETE_FEATURE, "deleted an object with an outdated etag")
     # If an answer is lost, the delete is sent again, and finds nothing.
-    if not (store.delete_if(key, str(etag)) or store.get(key) is None):
+    if not (store.delete_if(key, etag) or store.get(key) is None):
         raise _UnexpectedRefusal(
             DELETE_FEATURE, "did not delete an object although its etag matched"
         )
 
 
 def _check_update_of_missing(store: Store, key: str) -> None:
-    is_refused = _put(store, key, b"1", if_match=WRONG_ETAG) is None
+    # The etag is another object's, since a store may be unable to parse an invented one.
+    etag = str(store.put(key, b"1"))
+    _run_once(store, partial(_require_refused_update, etag=etag))
+
+
+def _require_refused_update(store: Store, key: str, *, etag: str) -> None:
+    is_refused = _put(store, key, b"1", if_match=etag) is None
     _require(is_refused, UPDATE_EXISTING_FEATURE, "created a missing object in spite of If-Match")
 
 

@@ -9,13 +9,15 @@ class TestMyStore(StoreConformance):
         return MyStore()
 ```
 
-The store may hold other keys; the tests use only those under a random prefix.
+The store may hold other keys; the tests use only those under a random prefix. If it should
+survive a fork, also subclass `ForkConformance`.
 """
 
 # ruff: noqa: D102, S101 -- these are tests: their names say it, and they assert
 
 from __future__ import annotations
 
+import multiprocessing
 import secrets
 import threading
 from collections.abc import Callable
@@ -23,14 +25,19 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from typing import TypeVar
 
+from buquet.clock import SystemClock
 from buquet.errors import StoreError, StoreUnclear
 from buquet.ledger.compare_and_set import Lost, put_if_unchanged
 from buquet.store import Change, Conflict, Store, Stored, check_store
-from buquet.store.base import COMMIT_TIME_LIMIT, PAGE
+from buquet.store.base import COMMIT_TIME_LIMIT, PAGE, with_defaults
 
 T = TypeVar("T")
 
 THREADS = 4  # some servers make contenders for one key wait for seconds
+
+FORKED_CHILDREN = 8
+READS_AFTER_FORK = 25
+FORK_TIMEOUT_SECONDS = 60
 
 KEYS_WITH_SPECIAL_CHARACTERS = [
     "a b",
@@ -67,8 +74,10 @@ class StoreConformance:
         assert body_of(store, key) == b""
 
     def test_a_missing_object_is_none(self, store: Store) -> None:
+        etag = assert_written(store.put(new_key(), b"1"))
+
         assert store.get(new_key()) is None
-        assert store.get(new_key(), unless='"some-etag"') is None
+        assert store.get(new_key(), unless=etag) is None
 
     def test_an_object_is_not_read_again_while_it_has_the_etag_that_one_has(
         self, store: Store
@@ -159,6 +168,10 @@ class StoreConformance:
         first = assert_written(store.put(key, b"1"))
         second = assert_written(store.put(key, b"2"))
 
+        store = with_defaults(store)
+        if getattr(store.delete_if, "__func__", None) is Store.delete_if:
+            return  # only pruning needs it
+
         assert not store.delete_if(key, first)
         assert body_of(store, key) == b"2"
         assert store.delete_if(key, second)
@@ -246,7 +259,7 @@ class StoreConformance:
         )
 
         etag = assert_written(store.commit(change))
-        store.flush()
+        with_defaults(store).flush()
 
         assert store.get(change.key) == Stored(change.body, etag)
         assert [each.key for each in store.list(f"{prefix}/ready")] == [f"{prefix}/ready/new"]
@@ -269,7 +282,7 @@ class StoreConformance:
         outcome = store.commit(
             new_change(store, f"{prefix}/batch", drop=(f"{prefix}/ready/old",), body=b"mine")
         )
-        store.flush()
+        with_defaults(store).flush()
 
         assert outcome == Conflict()
         assert body_of(store, f"{prefix}/batch") == b"theirs"
@@ -326,12 +339,38 @@ class StoreConformance:
         key = new_key()
         store.put(key, b"1")
 
-        store.close()
+        with_defaults(store).close()
 
         assert body_of(store, key) == b"1"
 
     def test_the_store_proves_itself(self, store: Store) -> None:
         check_store(store)
+
+
+class ForkConformance:
+    """A test for stores that are used before and after a fork, as under `gunicorn --preload`."""
+
+    def test_forked_children_read_what_they_ask_for(self, store: Store) -> None:
+        own_key, *keys = (new_key() for _ in range(1 + FORKED_CHILDREN))
+        for key in (own_key, *keys):
+            store.put(key, key.encode())
+
+        def read(key: str) -> None:
+            for _ in range(READS_AFTER_FORK):
+                assert body_of(store, key) == key.encode()
+
+        forking = multiprocessing.get_context("fork")
+        children = [forking.Process(target=read, args=(key,), daemon=True) for key in keys]
+        for child in children:
+            child.start()
+        clock = SystemClock()
+        end = clock.monotonic() + FORK_TIMEOUT_SECONDS
+        for child in children:
+            child.join(max(end - clock.monotonic(), 0))
+            child.kill()  # it may wait for a response that another child has taken
+
+        assert [child.exitcode for child in children] == [0] * FORKED_CHILDREN
+        read(own_key)
 
 
 def new_key() -> str:
@@ -354,7 +393,7 @@ def new_change(
 
 def commit_all(store: Store, changes: list[Change]) -> list[str | Conflict]:
     """Commit several changes, and raise any store error among their outcomes."""
-    pairs = zip(changes, store.commit_many(changes), strict=True)
+    pairs = zip(changes, with_defaults(store).commit_many(changes), strict=True)
     return [_resend_if_unclear(store, change, outcome) for change, outcome in pairs]
 
 
