@@ -24,7 +24,8 @@ from buquet.errors import ConfigurationError, StoreAccessDenied
 from buquet.handlers.options import SubmitOptions
 from buquet.process.loading import EXAMPLE_WORKER_PATH, load_worker, require_cwd_exists
 from buquet.store import Store
-from buquet.store.location import SITE_URL_VARIABLE, url_of
+from buquet.store.location import SITE_URL_VARIABLE
+from buquet.store.names import redacted, url_of
 from buquet.store.sqlite.pool import is_missing
 from buquet.testing.sandbox import is_test_run
 
@@ -293,7 +294,7 @@ def check_url(url: str | None) -> None:
     """
     if url is None:
         return
-    without_credentials = url.rpartition("@")[2]
+    without_credentials = redacted(url)
     variable = _UNEXPANDED_VARIABLE.search(without_credentials)
     if not variable:
         return

@@ -40,7 +40,8 @@ from buquet.contrib.flask_loading import load_app, pass_app_to_children
 from buquet.errors import ConfigurationError
 from buquet.events.hooks import as_worker_thread, has_caller
 from buquet.handlers.handler import HandlerOptions
-from buquet.store.location import OPTIONS, QUEUE_OPTIONS, url_of
+from buquet.store.location import OPTIONS, QUEUE_OPTIONS
+from buquet.store.names import full_url_of, redacted
 from buquet.testing import sandbox
 from buquet.worker import RunReport, Worker
 from buquet.worker.run.run import count_user_threads
@@ -73,8 +74,8 @@ class _AppQueueCache:
 
     def queue(self, app: Flask) -> Queue:
         """Return the app's queue. Open a new one if the app's configuration has changed."""
-        options = _connect_options_of(app)
         initial = self._initial_options
+        options = _connect_options_of(app, *initial)  # a plug-in may have options of its own
         is_real = not self._was_testing and all(
             options.get(name) == initial.get(name) for name in sandbox.LOCATION_OPTIONS
         )
@@ -91,8 +92,8 @@ class _AppQueueCache:
         return self._queue
 
 
-def _connect_options_of(app: Flask) -> dict[str, Any]:
-    keys = {name: CONFIG_PREFIX + name.upper() for name in (*OPTIONS, *QUEUE_OPTIONS)}
+def _connect_options_of(app: Flask, *more_names: str) -> dict[str, Any]:
+    keys = {name: CONFIG_PREFIX + name.upper() for name in (*OPTIONS, *QUEUE_OPTIONS, *more_names)}
     return {name: app.config[key] for name, key in keys.items() if key in app.config}
 
 
@@ -288,14 +289,14 @@ def __getattr__(name: str) -> Worker:
         return _make_app_worker(_current_app())
     worker = _make_app_worker(load_app())
     sandbox.require_store_of_test(worker.queue, "set FLASK_APP to an app with the test's store")
-    url = url_of(worker.queue.store)
-    meant = os.environ.get("BUQUET_URL")
-    if os.environ.get("BUQUET_APP") == WORKER_IMPORT_PATH and meant not in (None, url):
+    url = full_url_of(worker.queue.store)
+    meant = os.environ.get("BUQUET_URL", url)
+    if os.environ.get("BUQUET_APP") == WORKER_IMPORT_PATH and meant != url:
         logger.warning(
             "This process has loaded an app that uses %s, but the command's app uses %s. "
             "Set FLASK_APP to a factory that makes the same app.",
-            url,
-            meant,
+            redacted(url),
+            redacted(meant),
         )
     return worker
 
@@ -336,7 +337,7 @@ def _command(script: ScriptInfo, arguments: tuple[str, ...]) -> None:
     queue = current_app.extensions["buquet"].queue
     click.get_current_context().with_resource(sandbox.children_confined_to(queue))
     pass_app_to_children(script, arguments)
-    os.environ["BUQUET_URL"] = url_of(queue.store)
+    os.environ["BUQUET_URL"] = full_url_of(queue.store)
     options = _connect_options_of(current_app)
     for name, variable in (
         ("endpoint_url", "BUQUET_ENDPOINT_URL"),

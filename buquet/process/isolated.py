@@ -41,7 +41,7 @@ from buquet.events.hooks import as_worker_thread
 from buquet.handlers.handler import Handler
 from buquet.handlers.hooks import Hook
 from buquet.process.loading import explaining_import_errors
-from buquet.store.location import url_of
+from buquet.store.names import url_of
 from buquet.system import STOP_SIGNALS
 from buquet.worker.execute.context import call_handler
 from buquet.worker.execute.isolation.blueprint import (

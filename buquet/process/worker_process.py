@@ -35,7 +35,8 @@ from buquet.process.stopping import (
     SECOND_STOP_REQUEST,
     StopRequests,
 )
-from buquet.store.location import open_store, url_of
+from buquet.store.location import full_url_at
+from buquet.store.names import full_url_of, redacted, url_of
 from buquet.system import wake_main_thread
 from buquet.worker import RunReport, Worker
 from buquet.worker.execute.processes import current_folder
@@ -152,11 +153,11 @@ class WorkerProcess:
         )
         given = self._given_url
         is_ours = self.service.target.startswith("buquet.")  # users can't edit that module
-        if not is_ours and given is not None and url_of(open_store(given)) != store:
+        if given and not is_ours and full_url_at({"url": given}) != full_url_of(worker.queue.store):
             logger.warning(
                 "The URL %s is ignored: %s connects to %s by itself. "
                 "Call connect() without arguments there, so that --url and BUQUET_URL apply.",
-                given,
+                redacted(given),
                 self.service.target.partition(":")[0],
                 store,
             )

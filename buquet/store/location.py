@@ -9,7 +9,7 @@ from contextlib import suppress
 from datetime import timedelta
 from os import PathLike
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 from attrs import evolve, frozen
 
@@ -17,6 +17,8 @@ from buquet.clock import Clock
 from buquet.errors import ConfigurationError, did_you_mean, in_seconds
 from buquet.store.base import Store
 from buquet.store.memory import MemoryStore
+from buquet.store.names import redacted, url_of
+from buquet.store.plugins import is_plugin_url, known_schemes, open_plugin_store
 
 # boto3, which loads on first use, needs this module. Python refuses it once the main thread ends.
 with suppress(RuntimeError):
@@ -87,7 +89,8 @@ def open_store(
     Nothing is sent or opened before the store is used.
 
     Args:
-        url: `s3://bucket/prefix`, `sqlite:///relative.db`, `sqlite:////absolute.db` or `memory:`.
+        url: `s3://bucket/prefix`, `sqlite:///relative.db`, `sqlite:////absolute.db` or `memory:`;
+            or a URL whose scheme a plug-in offers.
         bucket: the name of an S3 bucket, instead of a URL.
         prefix: the prefix of all keys in the bucket.
         path: the path of a SQLite file, instead of a URL.
@@ -95,12 +98,12 @@ def open_store(
             not answer, or a locked file. Then it raises `StoreUnavailable`.
         clock: the local clock.
         on_request: called with the name of each request that goes to S3.
-        s3_options: passed on to `S3Store`, such as `endpoint_url`, `region_name` or `client`.
+        s3_options: passed on to `S3Store`, such as `endpoint_url`, `region_name` or `client`;
+            or to the plug-in.
 
     Raises:
         ConfigurationError: unless the arguments name exactly one store, and suit it.
     """
-    _check_options(s3_options)
     _check_strings({"url": url, "bucket": bucket, "prefix": prefix} | s3_options)
     seconds = in_seconds(give_up_after)
     is_in_range = isinstance(seconds, int | float) and 0 < seconds <= MAX_GIVE_UP_SECONDS
@@ -109,13 +112,18 @@ def open_store(
             f"give_up_after must be a number of seconds above 0 and at most "
             f"{MAX_GIVE_UP_SECONDS:g}, not {give_up_after!r}."
         )
+    common_options = {"give_up_after": seconds, "clock": clock, "on_request": on_request}
+    if plugin_url := plugin_url_in({"url": url, "bucket": bucket, "path": path}):
+        own_options = s3_options | {"prefix": prefix} if prefix else s3_options
+        return open_plugin_store(plugin_url, common_options | own_options)
+    _check_options(s3_options)
     location = _location_from_arguments(url, bucket, prefix or "", path)
     if location.scheme == "s3":
         from buquet.store.s3.store import S3Store  # noqa: PLC0415 -- not needed for SQLite
 
         _check_prefix(location.prefix)
         s3_options.setdefault("endpoint_url", os.environ.get("BUQUET_ENDPOINT_URL") or None)
-        s3_options |= {"give_up_after": seconds, "clock": clock, "on_request": on_request}
+        s3_options |= common_options
         return S3Store(location.name, location.prefix, **s3_options)
     if location.prefix or s3_options:
         names = sorted(s3_options)
@@ -134,14 +142,20 @@ def open_store(
     return SqliteStore(location.name, clock=clock, give_up_after=seconds)
 
 
-def url_of(store: Store) -> str:
-    """Return the URL that names a store."""
-    if isinstance(store, MemoryStore):
-        return "memory:"
-    path = getattr(store, "path", None)
-    if path is not None:
-        return f"sqlite:///{path}"
-    return f"s3://{getattr(store, 'bucket', '')}/{getattr(store, 'prefix', '')}".rstrip("/")
+def plugin_url_in(options: Mapping[str, Any]) -> str | None:
+    """Return the URL that options of `connect` select, if it is that of a plug-in."""
+    if options.get("bucket") is not None or options.get("path") is not None:
+        return None
+    url = _url_from_environment() if options.get("url") is None else options["url"]
+    return url if is_plugin_url(url) and url == url.strip(" ") else None
+
+
+def full_url_at(options: Mapping[str, Any]) -> str:
+    """Return `full_url_of` the store that these options name.
+
+    A plug-in's store is not opened, since that may take further options.
+    """
+    return plugin_url_in(options) or url_of(open_store(**options))
 
 
 def is_bucket(store: Store) -> bool:
@@ -149,28 +163,12 @@ def is_bucket(store: Store) -> bool:
     return bool(getattr(store, "is_bucket", hasattr(store, "bucket")))
 
 
-def require_separate(source: Store, target: Store) -> None:
-    """Raise `ConfigurationError` if the target of a copy is its source, or lies inside it."""
-    ours = getattr(source, "path", None)
-    theirs = getattr(target, "path", None)
-    is_inside = source is target
-    if ours and theirs:
-        with suppress(OSError):  # one of them does not exist
-            is_inside = Path(ours).samefile(theirs)
-    elif is_bucket(source) and f"{url_of(target)}/".startswith(f"{url_of(source)}/"):
-        ours, theirs = (cast(Any, each).client.meta.endpoint_url for each in (source, target))
-        is_inside = ours == theirs  # another provider may have a bucket of the same name
-    if is_inside:
-        raise ConfigurationError(
-            f"The target {url_of(target)} is the source {url_of(source)}, or lies inside it. "
-            "Copy to another file, bucket or prefix."
-        )
-
-
 def parse_url(url: str) -> Location:
     """Parse the URL of a store, or raise `ConfigurationError`."""
     if url.strip(" ") != url:
-        raise ConfigurationError(f"{_redacted(url)} has leading or trailing whitespace. Remove it.")
+        raise ConfigurationError(
+            f"{redacted(url)!r} has leading or trailing whitespace. Remove it."
+        )
     scheme, _, rest = url.partition(":")
     place = S3_URL.fullmatch(rest)
     if scheme == "s3" and place and BUCKET_NAME.fullmatch(place["bucket"]):
@@ -180,12 +178,10 @@ def parse_url(url: str) -> Location:
         return Location("sqlite", path)
     if scheme == "memory" and rest in ("", "//"):
         return Location("memory")
-    raise ConfigurationError(f"{_redacted(url)} is not a store URL. Use one like {EXAMPLE_URLS}.")
-
-
-def _redacted(text: str) -> str:
-    """Quote a URL for an error, without the user and the password that it may have."""
-    return repr(re.sub(r"^(\w+://)?.*@", r"\1…@", text))
+    raise ConfigurationError(
+        f"{redacted(url)!r} is not a store URL. Use one like {EXAMPLE_URLS}. "
+        f"Known schemes: {', '.join(known_schemes())}."
+    )
 
 
 def _location_from_arguments(
@@ -198,7 +194,7 @@ def _location_from_arguments(
     if bucket is not None:
         if not BUCKET_NAME.fullmatch(bucket):
             raise ConfigurationError(
-                f"Invalid bucket name {_redacted(bucket)}. Check the spelling."
+                f"Invalid bucket name {redacted(bucket)!r}. Check the spelling."
             )
         return Location("s3", bucket, prefix)
     if path is not None:
@@ -207,6 +203,11 @@ def _location_from_arguments(
         return Location("sqlite", os.fspath(path), prefix)
     if url is None:
         url = _url_from_environment()
+        if not url:
+            raise ConfigurationError(
+                "No store specified. Set the environment variable BUQUET_URL, or pass a URL, for "
+                f"example {EXAMPLE_URLS}."
+            )
     location = parse_url(url)
     if location.prefix and prefix:
         raise ConfigurationError(
@@ -216,13 +217,7 @@ def _location_from_arguments(
 
 
 def _url_from_environment() -> str:
-    url = os.environ.get("BUQUET_URL") or os.environ.get(SITE_URL_VARIABLE)
-    if not url:
-        raise ConfigurationError(
-            "No store specified. Set the environment variable BUQUET_URL, or pass a URL, for "
-            f"example {EXAMPLE_URLS}."
-        )
-    return url
+    return os.environ.get("BUQUET_URL") or os.environ.get(SITE_URL_VARIABLE, "")
 
 
 def _check_prefix(prefix: str) -> None:

@@ -22,7 +22,8 @@ from buquet.concurrency import hosts
 from buquet.errors import ConfigurationError
 from buquet.handlers.hooks import Hook
 from buquet.store import MemoryStore
-from buquet.store.location import S3_OPTIONS, url_of
+from buquet.store.location import OPTIONS, QUEUE_OPTIONS, S3_OPTIONS
+from buquet.store.names import url_of
 
 LOCATION_OPTIONS = ("url", "bucket", "prefix", "path")
 """The options of `connect` that say where a store is."""
@@ -174,9 +175,8 @@ def is_test_run() -> bool:
 
 def in_memory(options: Mapping[str, Any]) -> dict[str, Any]:
     """Return options of `connect` with their store replaced by one in memory."""
-    kept = {
-        name: each for name, each in options.items() if name not in (*LOCATION_OPTIONS, *S3_OPTIONS)
-    }
+    kept_names = {*OPTIONS, *QUEUE_OPTIONS} - {*LOCATION_OPTIONS, *S3_OPTIONS}
+    kept = {name: value for name, value in options.items() if name in kept_names}
     return {**kept, "url": "memory:"}
 
 

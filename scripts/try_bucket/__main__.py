@@ -22,7 +22,8 @@ from typing import cast
 
 from buquet import BuquetError, ConfigurationError
 from buquet.process.exits import DONE, FAILED, STORE_UNUSABLE, USAGE_ERROR
-from buquet.store.location import open_store, parse_url, url_of
+from buquet.store.location import open_store, parse_url
+from buquet.store.names import url_of
 from buquet.store.s3 import S3Store
 from scripts.bench.s3_site import dollars
 from scripts.soak import REPO

@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any
 
 from buquet.store import walk
-from buquet.store.location import url_of
+from buquet.store.names import url_of
 from buquet.store.s3 import S3Store
 from buquet.store.s3.errors import classify
 from buquet.store.s3.store import read_settings

@@ -27,7 +27,7 @@ mail, video = registry("mail"), registry("video")
 video.task("video")(lambda: None)
 
 def describe(context):
-    from buquet.store.location import url_of
+    from buquet.store.names import url_of
 
     child = context.queue.submit("in_view", {}, delay=3600)
     known = [name for name in ("in_view", "in_tags") if name in context.queue.intake.handlers]

@@ -94,7 +94,7 @@ KEYWORDS = {
 """The arguments of the functions that the documents call by these names."""
 
 ATTRIBUTE = re.compile(r"(?<![\w./-])(queue|worker|context|task)\.(\w+)")
-CALL = re.compile(r"(?<!\w)(\w+)\(([^()`]*)\)")
+CALL = re.compile(r"(?<!def )(?<!\w)(\w+)\(([^()`]*)\)")
 KEYWORD = re.compile(r"\b(\w+)=(?!=)")
 CODE = re.compile(r"`([^`\n]+)`")
 COMMAND = re.compile(r"(?:^|\| |\S=\S+ |exec |CMD |bin/|xargs )buquet ([a-z][^|`\n]*)", re.M)
@@ -205,6 +205,8 @@ def test_configuration_files_that_are_shown_can_be_used(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     for text in blocks(path, "toml"):
+        if "buquet.stores" in text:  # a plug-in's package, which has its own test
+            continue
         (tmp_path / "pyproject.toml").write_text(text)
 
         assert CliRunner().invoke(app, ["config", "path"]).exit_code == 0

@@ -13,6 +13,7 @@ from buquet.cli.session import Session
 from buquet.cli.settings import config_file_of, configurable_options, parameter_source
 from buquet.core import texts
 from buquet.process.exits import FAILED
+from buquet.store.names import redacted
 
 
 def show_config(session: Session) -> None:
@@ -20,7 +21,10 @@ def show_config(session: Session) -> None:
 
     Example: buquet config show
     """
-    rows = list(_configured_options(session.root_context))
+    rows = [
+        (name, _without_credentials(value), where)
+        for name, value, where in _configured_options(session.root_context)
+    ]
     if session.as_json:
         show.say_json([dict(zip(("name", "value", "from"), row, strict=True)) for row in rows])
         return
@@ -46,6 +50,13 @@ def show_path(session: Session) -> None:
         )
         raise typer.Exit(FAILED)
     session.print_result({"path": str(path)}, str(path))
+
+
+def _without_credentials(value: Any) -> Any:
+    if isinstance(value, list):
+        return [_without_credentials(item) for item in value]
+    is_url = isinstance(value, str) and "://" in value
+    return redacted(value) if is_url else value
 
 
 def _value_text(value: Any) -> str:

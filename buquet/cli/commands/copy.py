@@ -17,6 +17,7 @@ from buquet.core import texts
 from buquet.core.records import pause_ends
 from buquet.errors import StoreNotFound
 from buquet.process.exits import FAILED
+from buquet.store.names import redacted
 from buquet.store.prices import price_of
 
 _EXPLANATIONS = {
@@ -50,7 +51,7 @@ def copy(
     ):
         if not has_queue(source_queue.store):  # or a typo would pass for a backup
             raise StoreNotFound(
-                f"No queue found at {source}, so nothing was copied. Check the URL."
+                f"No queue found at {redacted(source)}, so nothing was copied. Check the URL."
             )
         if live_workers(target_queue):
             show.warn("The target has live workers, so they will run the copied tasks.")

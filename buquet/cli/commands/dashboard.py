@@ -27,7 +27,7 @@ from buquet.errors import ConfigurationError, StoreError
 from buquet.process import stdout
 from buquet.process.exits import DONE
 from buquet.process.stopping import stop_on_signal
-from buquet.store.location import url_of
+from buquet.store.names import url_of
 from buquet.system import CAN_REUSE_ADDRESS
 
 STORE_TIMEOUT_SECONDS = 5.0

@@ -35,7 +35,7 @@ from buquet.core.times import fields_as_json
 from buquet.process import stdout
 from buquet.process.exits import DONE
 from buquet.process.stopping import stop_on_signal
-from buquet.store.location import url_of
+from buquet.store.names import url_of
 from buquet.system import reading_keys
 
 POLL_SECONDS = 2.0

@@ -16,7 +16,7 @@ from rich.filesize import decimal
 
 from buquet.cli.commands.lifecycle_rules import LifecycleRules
 from buquet.errors import StoreError, StoreUnsuitable
-from buquet.store import Store
+from buquet.store import MemoryStore, Store
 from buquet.store.check import (
     PREFIX,
     check_conditional_deletes,
@@ -90,10 +90,10 @@ def _check_required_features(store: Store) -> Iterator[Finding]:
     check_store(store)
     check_races(store)
     yield Finding(Level.OK, "conditional writes", "The store supports them.")
-    if isinstance(store, S3Store):
+    if not isinstance(store, SqliteStore | MemoryStore):
         yield from _check_conditional_deletes(store)
-        if store.has_left_delete_marker:
-            yield _check_listings(store)
+    if isinstance(store, S3Store) and store.has_left_delete_marker:
+        yield _check_listings(store)
 
 
 def _check_listings(store: Store) -> Finding:

@@ -24,7 +24,7 @@ from buquet.ledger.shared_records import read_record
 from buquet.pickles import public
 from buquet.store import Change, Conflict, Store, check_store
 from buquet.store.base import StoreProxy
-from buquet.store.location import require_separate, url_of
+from buquet.store.names import OMISSION, require_separate, url_of
 
 logger = logging.getLogger(__name__)
 
@@ -90,14 +90,14 @@ def _rehearse(
 
 
 def _read_last_copy(source: Ledger, target: Ledger) -> CopyRecord:
-    """Read the target's record of the last copy. It is blank unless that came from this source."""
+    """Read the target's record of the last copy. It is blank unless surely from this source."""
     last, _ = read_record(
         target.store,
         keys.LAST_COPY,
         partial(codec.decode, kind=CopyRecord),
         partial(logger.warning, "The copy compares every object: %s"),
     )
-    if last is None or last.source != url_of(source.store):
+    if last is None or last.source != url_of(source.store) or OMISSION in last.source:
         return CopyRecord(source=url_of(source.store))
     return last
 

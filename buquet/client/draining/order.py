@@ -24,7 +24,7 @@ from buquet.core import keys
 from buquet.core.model import Task
 from buquet.events.hooks import SubmitScope, submit_scope
 from buquet.store import MemoryStore, Store
-from buquet.store.location import url_of
+from buquet.store.names import url_of
 
 MAX_REMEMBERED_BATCHES = 5000
 """For how many batches of a store the order of submit is remembered."""

@@ -64,14 +64,15 @@ class QueueConfig:
         Raises:
             ConfigurationError: if `OPTIONS` names no store, or has an option that does not exist.
         """
-        if unknown := self.options.keys() - _KNOWN_OPTIONS:
+        unknown = self.options.keys() - _KNOWN_OPTIONS
+        if unknown and not location.plugin_url_in(self.options):  # a plug-in checks its own options
             name = min(unknown)
             known = sorted(_KNOWN_OPTIONS)
             hint = did_you_mean(name.lower(), known) or f"Valid options: {', '.join(known)}."
             raise ConfigurationError(
                 f"Unknown option {name!r}. {resolve.OPTION_HINTS.get(name, hint)}"
             )
-        return open_queue(self._select_options(STORE_OPTIONS), self.alias)
+        return open_queue(self._select_options(STORE_OPTIONS | unknown), self.alias)
 
     @property
     def defaults(self) -> SubmitOptions:

@@ -25,7 +25,8 @@ from buquet.contrib.django.connections import guarding_hook
 from buquet.errors import ConfigurationError
 from buquet.handlers.handler import Handler
 from buquet.handlers.hooks import Hook, TaskHooks
-from buquet.store.location import open_store, url_of
+from buquet.store.location import full_url_at
+from buquet.store.names import full_url_of, url_of
 from buquet.testing import sandbox
 
 DEFAULT_SQLITE_FILE = "queue.db"
@@ -192,7 +193,7 @@ def _real_store_urls() -> set[str]:
     urls = set()
     for place in real_store_locations():
         with suppress(ConfigurationError):  # then nobody can write to it
-            urls.add(url_of(open_store(**place)))
+            urls.add(full_url_at(place))
     return urls - {"memory:"}
 
 
@@ -207,7 +208,7 @@ def _is_forbidden_in_tests(queue: Queue, options: Mapping[str, Any]) -> bool:
     names_store = options.keys() & sandbox.LOCATION_OPTIONS and not options.get("immediate")
     by_default = names_store and not has_test_database
     is_allowed = getattr(settings, "BUQUET_REAL_QUEUE_IN_TESTS", by_default)
-    return not is_allowed and url_of(queue.store) in _real_store_urls()
+    return not is_allowed and full_url_of(queue.store) in _real_store_urls()
 
 
 def _in_memory_queue_for(real: Queue, options: Mapping[str, Any]) -> Queue:
@@ -226,7 +227,9 @@ def _in_memory_queue_for(real: Queue, options: Mapping[str, Any]) -> Queue:
 def have_same_store(one: Queue, other: Queue) -> bool:
     """Return whether two queues use the same store, whatever their other options."""
     place = url_of(one.store)
-    return one.store is other.store or (place != "memory:" and place == url_of(other.store))
+    # A name may leave out the query, and a URL the account.
+    is_same = place == url_of(other.store) and full_url_of(one.store) == full_url_of(other.store)
+    return one.store is other.store or (place != "memory:" and is_same)
 
 
 def _default_store_options(options: Mapping[str, Any]) -> dict[str, Path]:

@@ -21,7 +21,8 @@ from buquet.contrib.django.site import get_queue
 from buquet.contrib.django.worker import make_worker
 from buquet.core.records import DEFAULT_QUEUE
 from buquet.errors import BuquetError, ConfigurationError
-from buquet.store.location import SITE_URL_VARIABLE, url_of
+from buquet.store.location import SITE_URL_VARIABLE
+from buquet.store.names import full_url_of
 from buquet.worker import Worker
 
 WORKER_IMPORT_PATH = "buquet.contrib.django.worker:worker"
@@ -66,10 +67,10 @@ class QueueCommand(BaseCommand):  # type: ignore[misc]  # Django has no types
 def set_worker_environment(given: Mapping[str, Any]) -> None:
     """Set the environment variables from which worker processes build the site's worker."""
     os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, sys.path))
-    os.environ[SITE_URL_VARIABLE] = url_of(get_queue(given["backend"]).store)
+    os.environ[SITE_URL_VARIABLE] = full_url_of(get_queue(given["backend"]).store)
     with suppress(ConfigurationError):  # without BASE_DIR, there is no default store
-        default_url = url_of(open_queue({}).store)
-        if default_url == url_of(get_queue().store):  # a handler may read the variable itself
+        default_url = full_url_of(open_queue({}).store)
+        if default_url == full_url_of(get_queue().store):  # a handler may read the variable itself
             os.environ["BUQUET_URL"] = default_url
     os.environ["BUQUET_BACKEND"] = given["backend"]
     os.environ["BUQUET_QUEUE_NAMES"] = ",".join(given["queue_name"] or ())

@@ -32,7 +32,7 @@ from buquet.contrib.django.queues import DEFAULT_ALIAS, have_same_store
 from buquet.contrib.django.site import get_queue, usable_backends
 from buquet.core import texts
 from buquet.errors import ConfigurationError
-from buquet.store.location import url_of
+from buquet.store.names import url_of
 
 logger = logging.getLogger(__name__)
 

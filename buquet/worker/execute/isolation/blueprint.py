@@ -19,7 +19,7 @@ from buquet.client.queue import Queue
 from buquet.client.registry import Registry
 from buquet.handlers.handler import Handler
 from buquet.handlers.hooks import Hook, TaskHooks
-from buquet.store.location import url_of
+from buquet.store.names import url_of
 from buquet.worker.execute.isolation.channel import (
     Channel,
     LogForwarder,

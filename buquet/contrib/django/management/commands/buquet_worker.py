@@ -22,7 +22,7 @@ from buquet.core import texts
 from buquet.core.iterables import as_tuple
 from buquet.process import exporter
 from buquet.process.exits import run_and_exit
-from buquet.store.location import url_of
+from buquet.store.names import url_of
 from buquet.testing.sandbox import children_confined_to, is_test_run
 
 _WORKER_OPTION_DEFAULTS = {

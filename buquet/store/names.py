@@ -1,0 +1,93 @@
+"""Names a store, for messages and to tell it from others, without showing a credential."""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, cast
+from urllib.parse import unquote
+
+from buquet.errors import ConfigurationError
+from buquet.store.base import Store
+from buquet.store.memory import MemoryStore
+
+OMISSION = "…"
+"""Stands for what a name leaves out. Several stores may have the same such name."""
+
+PLUGIN_URL_ATTRIBUTE = "_buquet_url"
+"""The attribute in which a plug-in's store keeps the URL that opened it."""
+
+_PLAIN_URL = re.compile(r"sqlite:///|s3://[\w.-]+/")
+"""The start of a URL whose path may hold an @ or a question mark, but no credential."""
+
+_URL_PARTS = re.compile(
+    r"(?P<scheme>[\w+.-]+://)?((?P<login>.*)@)?(?P<place>[^?]*)(\?(?P<query>.*))?", re.DOTALL
+)
+
+
+def url_of(store: Store) -> str:
+    """Return the URL that names a store. It may not suffice to open it: see `full_url_of`."""
+    if url := getattr(store, "unique_url", None) or getattr(store, PLUGIN_URL_ATTRIBUTE, None):
+        return redacted(url).rstrip("/")
+    if isinstance(store, MemoryStore):
+        return "memory:"
+    if (path := getattr(store, "path", None)) is not None:
+        return f"sqlite:///{path}"
+    if isinstance(bucket := getattr(store, "bucket", None), str):
+        return f"s3://{bucket}/{getattr(store, 'prefix', '')}".rstrip("/")
+    return f"{type(store).__name__}:{OMISSION}"
+
+
+def full_url_of(store: Store) -> str:
+    """Return the URL that opens a store again. It may hold a credential, so never show it."""
+    return getattr(store, PLUGIN_URL_ATTRIBUTE, None) or url_of(store)
+
+
+def redacted(url: str) -> str:
+    """Return a URL without its user, password and query."""
+    if _PLAIN_URL.match(url):
+        return url
+    parts = _split(url)
+    if "?" in parts["login"]:  # the @ may be part of the query
+        return parts["scheme"] + OMISSION
+    login = f"{OMISSION}@" if parts["login"] else ""
+    query = f"?{OMISSION}" if parts["query"] else ""
+    return parts["scheme"] + login + parts["place"] + query
+
+
+def without_secrets_of(url: str, text: str) -> str:
+    """Return a text without the parts of a URL that may be credentials."""
+    parts = _split(url)
+    text = text.replace(url, redacted(url))
+    values = (parameter.partition("=")[2] for parameter in parts["query"].split("&"))
+    for secret in filter(None, (*parts["login"].split(":"), *values)):
+        for spelling in (secret, unquote(secret)):
+            text = re.sub(rf"(?<!\w){re.escape(spelling)}(?!\w)", OMISSION, text)
+    return text
+
+
+def _split(url: str) -> dict[str, str]:
+    return cast(re.Match[str], _URL_PARTS.fullmatch(url)).groupdict("")  # any text matches
+
+
+def require_separate(source: Store, target: Store) -> None:
+    """Raise `ConfigurationError` if the target of a copy is its source, or lies inside it."""
+    if source is target or _lies_inside(target, source):
+        raise ConfigurationError(
+            f"The target {url_of(target)} is the source {url_of(source)}, or lies inside it. "
+            "Copy to another file, bucket or prefix."
+        )
+
+
+def _lies_inside(target: Any, source: Any) -> bool:
+    url = url_of(source)
+    if url.startswith("sqlite:") and url_of(target).startswith("sqlite:"):
+        with suppress(OSError):  # one of them does not exist
+            return Path(source.path).samefile(target.path)
+        return False
+    if url == "memory:" or OMISSION in url or not f"{url_of(target)}/".startswith(f"{url}/"):
+        return False
+    if url.startswith("s3:"):  # another provider may have a bucket of the same name
+        return bool(source.client.meta.endpoint_url == target.client.meta.endpoint_url)
+    return True

@@ -1,0 +1,78 @@
+"""Opens the stores that other packages offer for a URL scheme, by entry points."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping
+from functools import cache
+from typing import TYPE_CHECKING, Any, cast
+
+from buquet.errors import ConfigurationError
+from buquet.store.base import REQUIRED_MEMBERS, Store, StoreProxy, with_defaults
+from buquet.store.names import PLUGIN_URL_ATTRIBUTE, redacted, without_secrets_of
+
+if TYPE_CHECKING:
+    from importlib.metadata import EntryPoints
+
+GROUP = "buquet.stores"
+
+BUILT_IN_SCHEMES = ("memory", "s3", "sqlite")
+
+_SCHEME = re.compile(r"[a-z][a-z0-9+.-]*(?=:)")
+
+
+@cache
+def _entry_points() -> EntryPoints:
+    from importlib.metadata import entry_points  # noqa: PLC0415 -- it slows down a start
+
+    return entry_points(group=GROUP)
+
+
+def is_plugin_url(url: object) -> bool:
+    """Return whether a URL has a scheme that an installed package offers."""
+    scheme = _SCHEME.match(url) if isinstance(url, str) else None
+    return bool(scheme and scheme[0] not in BUILT_IN_SCHEMES and scheme[0] in _entry_points().names)
+
+
+def known_schemes() -> list[str]:
+    """Return the built-in schemes, and those of the installed plug-ins."""
+    return sorted({*BUILT_IN_SCHEMES, *_entry_points().names})
+
+
+def open_plugin_store(url: str, options: Mapping[str, Any]) -> Store:
+    """Open a store with the plug-in for its scheme, or raise `ConfigurationError`."""
+    scheme = url.partition(":")[0]
+    opener = _load_opener(scheme)
+    try:
+        store = opener(url, **options)
+    except Exception as error:  # noqa: BLE001 -- raised again, without credentials
+        kind = "" if isinstance(error, ConfigurationError) else f"{type(error).__name__}: "
+        reason = without_secrets_of(url, f"{kind}{error}")
+        # A traceback would show the cause's own text, which may repeat the URL.
+        cause = error if redacted(url) == url else None
+        raise ConfigurationError(f"{redacted(url)} can't be opened. {reason}") from cause
+    if missing := sorted(name for name in REQUIRED_MEMBERS if not hasattr(store, name)):
+        raise ConfigurationError(
+            f"The plug-in for {scheme}: has returned a {type(store).__name__}, which is no store. "
+            f"It needs {', '.join(missing)}."
+        )
+    store = with_defaults(store if hasattr(store, "__dict__") else cast(Store, StoreProxy(store)))
+    vars(store)[PLUGIN_URL_ATTRIBUTE] = url
+    return store
+
+
+def _load_opener(scheme: str) -> Callable[..., Store]:
+    point, *rivals = _entry_points().select(name=scheme)
+    if rivals:
+        packages = sorted(each.dist.name if each.dist else each.value for each in (point, *rivals))
+        raise ConfigurationError(
+            f"The packages {' and '.join(packages)} each offer a store for {scheme}: URLs. "
+            "Uninstall all but one."
+        )
+    try:
+        return cast(Callable[..., Store], point.load())
+    except Exception as error:
+        raise ConfigurationError(
+            f"The plug-in for {scheme}: URLs, {point.value}, can't be imported: "
+            f"{type(error).__name__}: {error}. Install it again, with its dependencies."
+        ) from error

@@ -1,0 +1,210 @@
+"""Stores of one's own: their entry points, names and clients."""
+
+import os
+import subprocess
+import sys
+import traceback
+from datetime import timedelta
+from itertools import count
+
+import pytest
+
+from buquet import ConfigurationError, Queue, connect
+from buquet.store import BucketStore, MemoryStore, Stored, check_deleting
+from buquet.store.base import commit_in_steps
+from buquet.store.names import redacted, url_of
+from buquet.testing import FakeClock
+from buquet.testing.conformance import ForkConformance, StoreConformance
+from tests.support.store_plugins import installing_plugins
+
+HERE = "tests.store.test_plugins"
+
+
+class BareStore:
+    """It has only the required members, and numbers as etags."""
+
+    def __init__(self, url=None, **options):
+        self.given = url, options
+        self._memory = MemoryStore()
+        self.clock = self._memory.clock
+        self.delete = self._memory.delete
+        self.list = self._memory.list
+        self.now = self._memory.now
+
+    def get(self, key, *, unless=None):
+        stored = self._memory.get(key, unless=as_text(unless))
+        return stored and Stored(stored.body, as_number(stored.etag))
+
+    def put(self, key, body, *, if_match=None, if_absent=False):
+        answer = self._memory.put(key, body, if_match=as_text(if_match), if_absent=if_absent)
+        return as_number(answer) if isinstance(answer, str) else answer
+
+    def commit(self, change):
+        return commit_in_steps(self, change, self.delete)
+
+
+def as_number(etag):
+    return str(int.from_bytes(etag.encode()))
+
+
+def as_text(number):
+    return number and int(number).to_bytes(64).lstrip(b"\0").decode()
+
+
+class TestBareStore(StoreConformance):
+    @pytest.fixture
+    def store(self):
+        return BareStore()
+
+
+def test_the_check_for_pruning_invents_no_etag():
+    store = BareStore()
+    store.delete_if = lambda key, etag: store._memory.delete_if(key, as_text(etag))
+
+    check_deleting(store)
+
+    assert not store.list("")
+
+
+def refuse(url, **_):
+    raise ValueError(f"bad URL {url}; bad key {url.rpartition('=')[2]}")
+
+
+@pytest.fixture
+def install(tmp_path):
+    with installing_plugins(tmp_path) as install:
+        install("bare-store", bare=f"{HERE}:BareStore")
+        yield install
+
+
+def test_a_plugin_gets_its_url_and_options(install, monkeypatch):
+    monkeypatch.setenv("BUQUET_URL", "bare://ann:pw@host/queue?db=1")
+
+    store = connect(give_up_after=timedelta(seconds=5), credential="key").store
+
+    url, options = store.given
+    assert url == "bare://ann:pw@host/queue?db=1"
+    assert options.keys() == {"give_up_after", "credential", "clock", "on_request"}
+    assert (options["give_up_after"], options["credential"]) == (5, "key")
+    assert url_of(store) == "bare://…@host/queue?…"
+
+
+@pytest.mark.parametrize(
+    ("targets", "text"),
+    [
+        ([], "Known schemes: bare, memory, s3, sqlite."),
+        (["missing:Store"], "missing:Store, can't be imported: ModuleNotFoundError"),
+        (["a:Store", "b:Store"], "The packages odd0 and odd1 each offer"),
+        ([f"{HERE}:refuse"], "can't be opened. ValueError: bad URL"),
+        (["builtins:str.format"], "has returned a str, which is no store"),
+    ],
+)
+def test_a_bad_plugin_fails_only_its_own_scheme_and_shows_no_credential(install, targets, text):
+    for number, target in enumerate(targets):
+        install(f"odd{number}", odd=target, memory=target)
+    url = "odd://ann:hunter2@host/queue?key=hunter3"
+
+    with pytest.raises(ConfigurationError, match=text) as caught:
+        connect(url)
+
+    assert "hunter" not in "".join(traceback.format_exception(caught.value))
+    assert connect("bare:").submit("mail").status == connect("memory:").submit("mail").status
+
+
+@pytest.mark.parametrize(
+    ("url", "shown"),
+    [
+        ("pg+ssl://ann:a/b@c@host/db", "pg+ssl://…@host/db"),
+        ("az://box?user=ann@example.org&key=hunter2", "az://…"),
+        ("sqlite:////home/ann@corp/queue.db", "sqlite:////home/ann@corp/queue.db"),
+    ],
+)
+def test_a_url_is_shown_without_credentials(url, shown):
+    assert redacted(url) == shown
+
+
+def test_a_built_in_url_reads_no_entry_points(tmp_path):
+    code = """
+import importlib.metadata, buquet
+importlib.metadata.entry_points = None
+print(len([buquet.connect(url) for url in ("memory:", "sqlite:///queue.db", "s3://bucket")]))
+"""
+    assert subprocess.check_output([sys.executable, "-c", code], cwd=tmp_path) == b"3\n"
+
+
+@pytest.mark.parametrize("url", [None, "bare://host?db={}", "bare://host/{}"])
+def test_two_stores_are_not_taken_for_one_source(install, url):
+    first, second = (connect(url.format(n)) if url else Queue(BareStore()) for n in range(2))
+    first.schedules.save("nightly", "report", every=86400)
+    second.submit("mail")
+    target = connect("memory:")
+
+    first.copy_to(target)
+    report = second.copy_to(target)
+
+    assert not report.deleted
+    assert target.schedules.get("nightly")
+
+
+def test_a_plugins_store_is_not_copied_into_itself(install):
+    with pytest.raises(ConfigurationError, match="lies inside"):
+        connect("bare://host/a").copy_to(connect("bare://host/a/b"))
+
+
+class Server(BucketStore):
+    """Like a shared connection, its client gives wrong answers in another process."""
+
+    def __init__(self, **options):
+        super().__init__(**options)
+        self.memory = MemoryStore()
+
+    def create_client(self):
+        return os.getpid()
+
+    def put(self, key, body):
+        assert self.client
+        return self.memory.put(key, body)
+
+    def get(self, key):
+        return self.memory.get(key) if self.client == os.getpid() else Stored(b"other", "1")
+
+
+def test_the_kit_finds_a_client_that_is_shared_with_a_fork_unless_the_base_makes_it():
+    class Careless(Server):
+        client = os.getpid()
+
+    test = ForkConformance().test_forked_children_read_what_they_ask_for
+
+    test(Server())
+    with pytest.raises(AssertionError):
+        test(Careless())
+
+
+@pytest.mark.parametrize("lead", [None, 3600])
+def test_the_time_is_the_servers_if_a_store_notes_it(lead):
+    clock = FakeClock()
+    store = Server(clock=clock)
+    reads = count()
+
+    def get(_):
+        assert next(reads) == 0
+        if lead:
+            store.note_server_time(clock.now() + timedelta(seconds=lead), timedelta(0))
+
+    store.get = get
+
+    for moment in (store.now(), store.latest()):
+        assert 0 <= (moment - clock.now()).total_seconds() - (lead or 0) <= 1
+
+
+def test_tries_are_counted_and_end_with_give_up_after():
+    clock = FakeClock()
+    requests = []
+    store = Server(clock=clock, give_up_after=30, on_request=requests.append)
+    begun = clock.monotonic()
+
+    for timeout in store.try_timeouts("get"):
+        clock.advance(timeout)
+
+    assert requests[:3] == ["get"] * 3
+    assert 30 <= clock.monotonic() - begun <= 33
