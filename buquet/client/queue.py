@@ -40,7 +40,7 @@ from buquet.events.reporter import Reporter
 from buquet.handlers import resolve
 from buquet.handlers.hooks import Hook, register, register_middleware
 from buquet.handlers.options import CommonOptions, Deadline, SubmitOptions
-from buquet.ledger.control import pause_duration, pause_names
+from buquet.ledger.control import pause_names
 from buquet.ledger.ledger import Ledger
 from buquet.store import Store, open_store
 from buquet.store.base import with_defaults
@@ -674,8 +674,8 @@ class Queue:
         """Keep workers from starting tasks of a type, a named queue or any type.
 
         The pause lasts until `resume`, or for `duration`. It never shortens a pause that is there,
-        and a duration of 0 does nothing. A pause that ends within a second of the new one stands
-        for both, so that handlers that meet the same error share a write.
+        and a duration of 0 or less does nothing. A pause that ends within a second of the new one
+        stands for both, so that handlers that meet the same error share a write.
 
         Workers notice within seconds. Running tasks continue, and deadlines still apply.
         To pause one function of a Django queue, pass its dotted path. Workers of 0.3 and earlier
@@ -683,10 +683,10 @@ class Queue:
 
         Raises:
             InvalidOptions: if it is no task type or queue name, if both are given, or if `duration`
-                is negative or no duration.
+                is no duration, or looks like a Unix time.
         """
         names = pause_names(task_type, queue_name)
-        span = None if duration is None else pause_duration(duration)
+        span = None if duration is None else resolve.time_left(duration, "duration")
         if span == timedelta(0):
             return
         now = self.now()

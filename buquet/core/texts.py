@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from itertools import accumulate
 from typing import Any
 
 from buquet.core.calls import describe_type
+from buquet.core.records import ALL_TASK_TYPES
 from buquet.core.times import format_duration
 
 _UNIT_SECONDS = (86400, 3600, 60, 1)
@@ -63,6 +64,16 @@ def when(moment: datetime, now: datetime) -> str:
     '2026-12-24T12:00:00Z (in 1d)'
     """
     return f"{absolute(moment)} ({relative(moment, now)})"
+
+
+def pauses(names: Iterable[str], ends: Mapping[str, datetime], now: datetime) -> str:
+    """Name pauses, each with its end if it has one."""
+    descriptions = []
+    for name in names:
+        subject = "everything" if name == ALL_TASK_TYPES else clean(name)
+        until = f" until {when(ends[name], now)}" if name in ends else ""
+        descriptions.append(subject + until)
+    return ", ".join(descriptions)
 
 
 def payload(value: Any) -> str:

@@ -65,7 +65,7 @@ def overview(view: View) -> Page:
     return Page(
         title="Overview",
         body=markup(
-            _all_paused_banner(view, found) if is_paused else None,
+            _all_paused_banner(view, found) if is_paused else warning(_pause_notice(found)),
             _summary_tiles(view, found),
             chart(found.ended, has_stored_ends=found.has_stored_ends),
             _queue_table(view, found) if stats.has_named_queues else None,
@@ -103,6 +103,11 @@ def _all_paused_banner(view: View, found: QueueSnapshot) -> Markup:
     keep = view.form(hidden_field("do", "pause"), button("Keep paused"), to="pause")
     text = f"Everything is paused{until}: workers start no tasks."
     return tag.div(text, resume, keep if end else None, class_="warning")
+
+
+def _pause_notice(found: QueueSnapshot) -> str:
+    pauses = texts.pauses(found.stats.paused, found.stats.paused_until, found.now)
+    return f"Paused: {pauses}." if pauses else ""
 
 
 def _paused_badge(end: datetime | None, now: datetime) -> Markup:
@@ -353,8 +358,9 @@ def _start_page_row(view: View) -> tuple[object, ...]:
     stats = found.stats
     backlog = total("", stats.by_name).unfinished
     ended = [sum(getattr(each, name) for each in found.ended) for name in CHARTED_STATUSES]
+    notice = tag.div(_pause_notice(found), class_="note") if stats.paused else None
     return (
-        link,
+        markup(link, notice),
         stats.marked(backlog.ready, TaskStatus.PENDING) if backlog.ready else "",
         stats.marked(backlog.late, TaskStatus.PENDING) if backlog.late else "",
         ago(backlog.oldest_due_at, found.now),

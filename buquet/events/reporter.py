@@ -15,7 +15,7 @@ from attrs import define, field
 
 from buquet.core.calls import without_queue
 from buquet.core.commit import AttemptError, Commit
-from buquet.core.model import Revision, Task, changed, expiry_error
+from buquet.core.model import Revision, Task, changed
 from buquet.core.times import format_duration
 from buquet.core.timing import run_time
 from buquet.errors import HandlerOutdated
@@ -158,7 +158,7 @@ class Reporter:
         event = revision.event
         log = self._log
         if event == "expired":
-            return log(_queue_log, logging.INFO, task, "expired: %s", expiry_error(task).reason)
+            return log(_queue_log, logging.INFO, task, "expired: %s", _describe_expiry(task))
         if revision.by == task.worker_id and task.started_at:
             seconds = run_time(task, task.started_at, revision.at).total_seconds()
             return log(_worker_log, logging.INFO, task, "%s after %.3f s.", event, seconds)
@@ -198,6 +198,12 @@ def _state_after_retry(task: Task, retry: Revision, error: AttemptError | None) 
         lease_id=None,
         lease_expires_at=None,
     )
+
+
+def _describe_expiry(task: Task) -> str:
+    reason = task.expiry_reason or "its deadline has passed"
+    last_error = f" Last error: {task.last_error}" if task.last_error else ""
+    return f"{reason}.{last_error}"
 
 
 def _describe_next_step(task: Task, revision: Revision) -> str:

@@ -242,8 +242,13 @@ def _resolve_time(given: Mapping[str, Any], start: datetime, *names: str) -> dat
         return moment(value, name)
     # A computed one may have just passed. But a `ttl` of -1 means "never" in other queues.
     if name == "delay" or not isinstance(value, int):
-        value = max(_to_timedelta(value, name), timedelta(0))
+        value = time_left(value, name)
     return times.later(start, non_negative_timedelta(value, name), what=name)
+
+
+def time_left(value: Any, name: str) -> timedelta:
+    """Return seconds or a timedelta as a timedelta, which is 0 if the time has already run out."""
+    return max(_to_timedelta(value, name), timedelta(0))
 
 
 def non_negative_timedelta(value: Any, name: str) -> timedelta:

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Collection, Iterable, Sequence
-from datetime import timedelta
 from functools import cache, partial
 
 from attrs import evolve
 
-from buquet.core import codec, keys
+from buquet.core import codec, keys, texts
 from buquet.core.records import (
     ALL_TASK_TYPES,
     QUEUE_PAUSE_PREFIX,
@@ -18,7 +17,6 @@ from buquet.core.records import (
     pause_ends,
     queue_names,
 )
-from buquet.core.times import Duration, format_seconds, seconds
 from buquet.errors import InvalidOptions, StoreError, StoreUnavailable
 from buquet.ledger.compare_and_set import PacedTries
 from buquet.ledger.shared_records import read_record, write_record
@@ -99,7 +97,8 @@ class ControlRecord:
 
         A name that is already paused for as long keeps its time and author.
         """
-        self._change_pauses(lambda old: old.with_pause(names, pause))
+        control = self._change_pauses(lambda old: old.with_pause(names, pause))
+        logger.info("Paused: %s.", texts.pauses(names, pause_ends(control.paused), pause.since))
 
     def resume(self, names: Sequence[str]) -> None:
         """Resume each of `names`: a task type, `queue NAME`, or `*`.
@@ -122,9 +121,10 @@ class ControlRecord:
         """End all pauses."""
         self._change_pauses(lambda old: evolve(old, paused={}))
 
-    def _change_pauses(self, edit: Callable[[Control], Control]) -> None:
-        self.change(edit)
+    def _change_pauses(self, edit: Callable[[Control], Control]) -> Control:
+        control = self.change(edit)
         self.note_own_pause_change()
+        return control
 
     def note_own_pause_change(self) -> None:
         """Make the workers of this process read the pauses before they start another task."""
@@ -159,14 +159,3 @@ def pause_names(task_type: str | None, queue_name: str | Iterable[str] | None) -
     return [
         ALL_TASK_TYPES if task_type in (None, ALL_TASK_TYPES) else keys.check_task_type(task_type)
     ]
-
-
-def pause_duration(given: Duration) -> timedelta:
-    """Validate the option `duration` of a pause."""
-    span = seconds(given, what="duration")
-    if span < timedelta(0):
-        raise InvalidOptions(
-            f"duration must be 0 or more, not {format_seconds(span.total_seconds())}. "
-            "To end a pause, resume it."
-        )
-    return span

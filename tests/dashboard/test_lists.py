@@ -353,12 +353,14 @@ def test_schedules_are_disabled_enabled_and_run(browser: Browser, queue: Queue) 
 
 def test_several_queues_are_shown_side_by_side(queue: Queue) -> None:
     queue.submit("mail")
+    queue.pause("sms")
     browser = Browser(Dashboard({"mail": queue, "shop": queue}, token=TOKEN))
 
     page = browser.open(f"/?token={TOKEN}")
 
     links = [each["href"] for each in page.elements("a")]
     assert {"/mail", "/shop"} <= set(links)
+    assert "shop Paused: sms." in page.text
     assert "Queues shop Overview" in browser.open("/shop").text
 
 

@@ -33,6 +33,15 @@ def test_the_overview_shows_what_waits_and_runs_by_type(browser: Browser, queue:
     assert ">1</a>" in cell(pay, "Running")
 
 
+def test_the_overview_names_the_pauses_above_its_counts(browser: Browser, queue: Queue) -> None:
+    queue.pause("mail", duration=300)
+    queue.pause(queue_name="bulk")
+
+    top, _, _ = browser.open("/queue").text.partition("Ready")
+
+    assert re.search(r"Paused: queue bulk, mail until \S+ \(in 5m\)", top)
+
+
 def test_the_overview_sums_up_all_types_and_warns_if_nobody_works(
     browser: Browser, queue: Queue, clock: FakeClock
 ) -> None:

@@ -109,20 +109,61 @@ def test_handlers_that_meet_the_same_error_share_a_write(world, queue):
 
 @pytest.mark.parametrize(
     "duration",
-    [-1, timedelta(seconds=-0.5), "60", True, float("nan"), float("inf"), 1e12, 1e30, [60]],
+    ["60", True, float("nan"), float("inf"), 1_798_000_000, 1_798_000_000.5, 1e12, 1e30, [60]],
     ids=repr,
 )
-def test_a_negative_or_malformed_duration_is_refused(world, queue, duration):
+def test_a_unix_time_or_a_malformed_duration_is_refused(world, queue, duration):
     with pytest.raises(InvalidOptions, match=r"^duration "):
         queue.pause("ok", duration=duration)
 
     assert world.store.get(CONTROL) is None
 
 
-def test_a_duration_of_zero_pauses_nothing(world, queue):
-    queue.pause("ok", duration=0)  # as a service may ask with Retry-After
+@pytest.mark.parametrize("duration", [0, -0.3, -1, timedelta(seconds=-0.5)], ids=repr)
+def test_a_duration_that_has_run_out_pauses_nothing(world, queue, duration):
+    queue.pause("ok", duration=duration)  # as computed from a service's reset time
 
     assert world.store.get(CONTROL) is None
+
+
+@pytest.mark.parametrize("duration", [10**9, 2**31, timedelta(seconds=1_798_000_000)], ids=repr)
+def test_a_pause_may_last_for_decades(queue, duration):
+    queue.pause("ok", duration=duration)
+
+    assert seconds_left(queue) >= 10**9
+
+
+def test_the_log_shows_the_pause_of_a_handler_and_the_expiries_that_it_causes(world, queue, caplog):
+    worker = world.worker()
+
+    @worker.task("mail")
+    def mail(_input, context):
+        context.queue.pause("mail", duration=60)
+        raise ConnectionError("refused")
+
+    tried = queue.submit("mail", ttl=30)
+    with caplog.at_level("INFO", "buquet"):
+        worker.drain()
+        untried = queue.submit("mail", ttl=30)
+        world.clock.advance(seconds=40)
+        worker.drain()
+
+    until = queue.paused()["mail"].until
+    assert f"Paused: mail until {until:%Y-%m-%dT%H:%M:%SZ} (in 1m)." in caplog.messages
+    assert [task.expiry_reason for task in queue.list("expired")] == ["paused", "paused"]
+    assert {line for line in caplog.messages if "expired" in line} == {
+        f"Task {tried.id} (mail) expired: paused. Last error: {queue.get(tried.id).last_error}",
+        f"Task {untried.id} (mail) expired: paused.",
+    }
+
+
+def test_the_log_shows_no_end_if_a_pause_without_one_wins(queue, caplog):
+    queue.pause(queue_name="mail")
+
+    with caplog.at_level("INFO", "buquet"):
+        queue.pause(queue_name="mail", duration=60)
+
+    assert caplog.messages[-1:] == ["Paused: queue mail."]
 
 
 @pytest.mark.parametrize("process", ["worker", "sweeper"])

@@ -11,13 +11,8 @@ from buquet.core.records import ALL_TASK_TYPES, QUEUE_PAUSE_PREFIX
 
 
 def describe_pauses(paused: Collection[str], ends: Mapping[str, datetime], now: datetime) -> str:
-    """Name the pauses, each with its end if it has one."""
-    descriptions = []
-    for name in _relevant(paused, ends):
-        subject = "everything" if name == ALL_TASK_TYPES else texts.clean(name)
-        until = f" until {texts.when(ends[name], now)}" if name in ends else ""
-        descriptions.append(subject + until)
-    return ", ".join(descriptions)
+    """Name the pauses that matter, each with its end if it has one."""
+    return texts.pauses(_relevant(paused, ends), ends, now)
 
 
 def pause_notice(
