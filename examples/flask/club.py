@@ -19,10 +19,11 @@ from flask import (
 )
 from flask_sqlalchemy import SQLAlchemy
 
-from buquet import CannotCancel, Limit, TaskNotFound
+from buquet import CannotCancel, Limit, RetryPolicy, TaskNotFound
 from buquet.contrib.flask import Buquet
 
-buquet = Buquet(max_retries=15)  # for hours, to outlast an outage
+# These retries last for hours, to outlast an outage.
+buquet = Buquet(max_retries=50, retry_policy=RetryPolicy(initial_seconds=10, max_seconds=300))
 db = SQLAlchemy()
 site = Blueprint("site", __name__)
 
@@ -42,9 +43,16 @@ def welcome(email):
 
 
 @buquet.task("remind")
-def remind(meeting):
+def remind(meeting, context):
+    # A task for each mail, so that the retries of one repeat no other.
+    in_time = send_reminder.using(expires_at=context.task.expires_at)
     for email in members():
-        send_mail(email, f"Soon: {meeting}", "See you there.")
+        in_time.submit(email, meeting)
+
+
+@buquet.task("send_reminder", limit=MAIL_SERVER)
+def send_reminder(email, meeting):
+    send_mail(email, f"Soon: {meeting}", "See you there.")
 
 
 @buquet.task("report")
@@ -74,6 +82,8 @@ def tell_board(context):
 
 @buquet.on_expired
 def report_expiry(expired):
+    if expired.name == "send_reminder":  # or an outage would cause a report for each member
+        return
     text = f"It did not start by its deadline: {expired.expiry_reason}."
     send_mail("board@example.org", f"Not done: {expired.name}", text)
 
@@ -207,7 +217,7 @@ def members():
 
 
 def send_mail(to, subject, text):
-    """Put a mail into a folder. A real site would pass it to smtplib."""
+    """Put a mail into a folder. A real site would pass it to smtplib, with a timeout."""
     mail = EmailMessage()
     mail["From"], mail["To"], mail["Subject"] = "club@example.org", to, subject
     mail.set_content(text)

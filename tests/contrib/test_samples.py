@@ -155,7 +155,11 @@ def test_the_workers_of_a_site_do_all_that_its_page_says(name: str, tmp_path: Pa
         assert done("report").output == {"example.org": 1}
         assert "example.org: 1" in visitor.see(report)
 
-        assert announce("Chess", timedelta(minutes=30)).status == "completed"
+        reminder = announce("Chess", timedelta(minutes=30))
+        sent = done("send_reminder")
+        assert reminder.status == sent.status == "completed"
+        assert sent.expires_at == reminder.expires_at
+        assert (sent.max_retries, sent.retry_policy.max_seconds) == (50, 300)
         assert announce("Go", -timedelta(minutes=30)).status == "expired"
 
         check_that_only_its_visitor_sees_and_cancels_a_task(visitor, queue)

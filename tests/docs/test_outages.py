@@ -6,7 +6,7 @@ from contextlib import closing
 import pytest
 import yaml
 
-from buquet import PermanentError, Worker, connect
+from buquet import PermanentError, RetryPolicy, Worker, connect
 from tests.docs.reading import ROOT, blocks, python_under
 from tests.docs.test_one_machine import PAGE as ONE_MACHINE
 from tests.docs.test_one_machine import Machine, add_the_code_of_the_page
@@ -19,14 +19,15 @@ PATIENCE = 90
 
 
 def site_files(port):
-    """Return the recipe for Django, and its settings. Only the length of the pause differs."""
-    _, send_mail = python_under(PAGE, "A service that refuses or hangs")
+    """Return the recipe for Django, and its settings. Only the backoff is shorter."""
+    [recipe] = python_under(PAGE, "Retrying until it is back")
+    recipe = recipe.replace("tasks = Registry()", "from buquet.contrib.django import tasks")
     [deliver] = python_under(PAGE, "In Django")
-    assert "duration=60" in send_mail
-    send_mail = send_mail.replace("duration=60", "duration=5")
+    guard = f"assert django.core.mail.get_connection().port == {port}"
     settings = f"globals().pop('MAILERS', None)\nEMAIL_HOST, EMAIL_PORT = '127.0.0.1', {port}\n"
+    settings += "TASKS['default']['OPTIONS']['retry_policy'] = RetryPolicy(max_seconds=5)\n"
     return {
-        "shop/tasks.py": "\n".join([deliver, send_mail]),
+        "shop/tasks.py": "\n".join([recipe, deliver, guard]),
         "mysite/settings.py": settings,
     }
 
@@ -55,7 +56,8 @@ def test_the_site_gets_through_a_refusal_and_a_hang_of_its_mail_server(tmp_path)
                     queue.submit(
                         "send_mail",
                         {"to": "ann@example.org", "subject": "Hi", "text": "Grüße"},
-                        max_retries=15,
+                        max_retries=50,  # this process does not know the function's options
+                        retry_policy=RetryPolicy(initial_seconds=5, max_seconds=5),
                     )
                     for _ in range(count)
                 ]
@@ -77,15 +79,9 @@ def test_the_site_gets_through_a_refusal_and_a_hang_of_its_mail_server(tmp_path)
             see_that_codes_start()
             await_error("timed out")
 
-            server.hangs = False
+            server.hang_up()
             await_true(lambda: len(server.mails) == len(mails) + 1, PATIENCE)
-            await_true(lambda: not queue.paused(), PATIENCE)
-            gone = queue.submit(
-                "send_mail", {"to": "gone@example.org", "subject": "Hi", "text": "Grüße"}
-            )
-            assert queue.wait(gone.id, timeout=PATIENCE).attempt == 1
-            assert not queue.paused()
-            assert statuses()["send_mail", "completed"] == len(mails)
+            await_true(lambda: statuses()["send_mail", "completed"] == len(mails), PATIENCE)
             assert [each.id for each in queue.workers()] == [worker.id]
 
     assert sum("shop.tasks.broken has failed" in mail for mail in server.mails) == 1

@@ -3,20 +3,12 @@
 import random
 from collections import Counter
 from contextlib import contextmanager
-from email.message import Message
 from functools import partial
-from io import BytesIO
-from smtplib import (
-    SMTP,
-    SMTPDataError,
-    SMTPRecipientsRefused,
-    SMTPSenderRefused,
-    SMTPServerDisconnected,
-)
+from smtplib import SMTPRecipientsRefused, SMTPServerDisconnected
 from types import SimpleNamespace
-from urllib.error import HTTPError, URLError
 
 import pytest
+import requests
 from attrs import evolve
 
 from buquet import Queue, Registry, Worker, current_context
@@ -27,8 +19,8 @@ from tests.simulation.engine import Process
 
 MINUTE = 60
 PAGE = ROOT / "docs/outages.md"
-MAIL = "A service that refuses or hangs"
-SMS = "A service that answers 429"
+MAIL = "Retrying until it is back"
+SMS = "Sparing the service"
 SHARED = "Several types that share a service"
 ALERT = "One mail for many failures"
 
@@ -39,6 +31,13 @@ def send_mail(to, subject, text):
         pass
 """
 
+SECOND_TYPE = """
+@mail.task("reminder", limit=MAIL_SERVER)
+def reminder(to):
+    deliver(to, "Your order", "It is waiting for you.")
+"""
+
+heavy = partial(pytest.param, marks=pytest.mark.heavy)
 on_fleets = pytest.mark.parametrize("workers", [1, 4])
 
 
@@ -66,7 +65,9 @@ class Provider:
     @contextmanager
     def smtp(self, _host, timeout=None):
         if self._connect(timeout):
-            raise SMTPServerDisconnected("Connection unexpectedly closed: timed out")
+            error = SMTPServerDisconnected("Connection unexpectedly closed: timed out")
+            error.__context__ = TimeoutError("timed out")
+            raise error
         if self.state == "refuses":
             raise ConnectionRefusedError(111, "Connection refused")
         yield self
@@ -75,29 +76,21 @@ class Provider:
         to, text = message["To"], message.get_content().strip()
         if to.isdecimal():
             raise SMTPRecipientsRefused({to: (int(to), b"No such mailbox")})
-        if not to.isascii():  # smtplib itself refuses that, since this server has not offered it
-            client = SMTP(local_hostname="shop")
-            client.ehlo_resp = b"ready"
-            client.send_message(message)
-        if text == "spam":
-            raise SMTPDataError(554, b"Rejected")
-        if text == "huge":
-            raise SMTPSenderRefused(552, b"Too large", message["From"])
         self.delivered.append((self.fleet.engine.time, to, f"{message['Subject']}: {text}"))
 
-    def urlopen(self, url, body, timeout):
+    def post(self, url, json, timeout):
         if self._connect(timeout):
-            raise TimeoutError("timed out")
+            raise requests.ReadTimeout("timed out")
         if self.state == "refuses":
-            raise URLError(ConnectionRefusedError(111, "Connection refused"))
-        if self.state == "throttles" or body.isdigit():
-            headers = Message()
-            headers["Retry-After"] = "60"
-            status = int(body) if body.isdigit() else 429
-            with HTTPError(url, status, "", headers, BytesIO()) as error:
-                raise error
-        self.delivered.append((self.fleet.engine.time, url, body))
-        return BytesIO()
+            raise requests.ConnectionError("Connection refused")
+        response = requests.Response()
+        if self.state == "throttles":
+            response.status_code = 429
+            response.headers["Retry-After"] = "60"
+        else:
+            response.status_code = 200
+            self.delivered.append((self.fleet.engine.time, url, json["text"]))
+        return response
 
 
 class Site:
@@ -119,11 +112,11 @@ class Site:
         fleet.run(5)
 
     def _import(self, code, constants, queue):
-        tasks = Registry()
-        names = {"__name__": "site", "tasks": tasks, **constants}
+        names = {"__name__": "site", "tasks": Registry(), **constants}
         exec(code, names)
+        tasks = names["tasks"]
         tasks.task("code", ttl=60)(lambda: self.fleet.bucket.clock.sleep(0.1))
-        names |= {"SMTP": self.provider.smtp, "urlopen": self.provider.urlopen}
+        names |= {"SMTP": self.provider.smtp, "requests": self.provider}
         return SimpleNamespace(**names, worker=Worker(queue, tasks, check=False))
 
     def _work(self, worker):
@@ -146,11 +139,14 @@ class Site:
         fleet.run(end - fleet.engine.time)
         return submitted
 
-    def mail(self, to="ann@example.org", text="Hello"):
-        return self.module.send_mail.submit(to, "News", text)
+    def mail(self):
+        return self.module.send_mail.submit("ann@example.org", "News", "Hello")
 
-    def sms(self, text="Hello"):
-        return self.module.send_sms.submit(text)
+    def sms(self):
+        return self.module.send_sms.submit("Hello")
+
+    def receipt(self):
+        return self.module.receipt.submit("ann@example.org")
 
     def statuses(self, tasks):
         return Counter(str(self.queue.get(task.id).status) for task in tasks)
@@ -179,34 +175,51 @@ class Site:
 
 
 @pytest.mark.long
-@pytest.mark.timeout(600)
 @on_fleets
 def test_no_mail_fails_in_half_an_hour_of_refusals(fleet, workers):
     site = Site(fleet, workers, recipe(MAIL))
     site.provider.state = "refuses"
+    mails = [site.mail(), *site.traffic(30 * MINUTE, 0.03, site.mail, code_rate=0.03)]
 
-    mails = site.traffic(30 * MINUTE, 5, site.mail)
+    site.provider.state = "up"
+    fleet.run(5 * MINUTE + 10)
 
-    assert max(site.provider.calls.values()) <= 400
+    assert site.statuses(site.codes).keys() == site.statuses(mails).keys() == {"completed"}
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+@on_fleets
+@pytest.mark.parametrize(
+    ("kind", "minutes", "rate"),
+    [("sms", 6, 0.5), ("receipt", 6, 0.5), heavy("sms", 30, 5), heavy("receipt", 30, 0.3)],
+)
+def test_a_pause_spares_a_provider_that_refuses(fleet, workers, kind, minutes, rate):
+    site = Site(fleet, workers, recipe(MAIL, SMS, SHARED))
+    site.provider.state = "refuses"
+
+    messages = site.traffic(minutes * MINUTE, rate, getattr(site, kind))
+
+    assert max(site.provider.calls.values()) <= 400 * minutes / 30
     assert site.recover() <= 70
-    assert site.statuses(mails).keys() <= {"pending", "running", "completed"}
+    assert site.statuses(messages).keys() <= {"pending", "running", "completed"}
 
 
 @on_fleets
 @pytest.mark.parametrize("minutes", [1.1, 1.4, 1.7, 2])
-def test_mail_goes_out_soon_whenever_the_provider_recovers(fleet, workers, minutes):
-    site = Site(fleet, workers, recipe(MAIL))
+def test_paused_messages_go_out_soon_whenever_the_provider_recovers(fleet, workers, minutes):
+    site = Site(fleet, workers, recipe(MAIL, SMS))
     site.provider.state = "refuses"
-    mails = site.traffic(minutes * MINUTE, 0.5, site.mail)
+    messages = site.traffic(minutes * MINUTE, 0.5, site.sms)
 
     assert site.recover() <= 70
-    site.await_deliveries(len(mails))
-    assert site.statuses(mails) == {"completed": len(site.provider.delivered)}
+    site.await_deliveries(len(messages))
+    assert site.statuses(messages) == {"completed": len(site.provider.delivered)}
 
 
 @pytest.mark.long
 @on_fleets
-@pytest.mark.parametrize(("kind", "minutes"), [("mail", 15), ("sms", 3)])
+@pytest.mark.parametrize(("kind", "minutes"), [("mail", 6), ("sms", 3), heavy("mail", 15)])
 def test_all_codes_start_while_the_provider_hangs(fleet, workers, kind, minutes):
     site = Site(fleet, workers, recipe(MAIL, SMS))
     site.provider.state = "hangs"
@@ -221,11 +234,12 @@ def test_all_codes_start_while_the_provider_hangs(fleet, workers, kind, minutes)
 
 @pytest.mark.long
 @on_fleets
-def test_a_provider_that_answers_429_is_left_alone(fleet, workers):
-    site = Site(fleet, workers, recipe(SMS))
+@pytest.mark.parametrize("rate", [1, heavy(5)])
+def test_a_provider_that_answers_429_is_left_alone(fleet, workers, rate):
+    site = Site(fleet, workers, recipe(MAIL, SMS))
     site.provider.state = "throttles"
 
-    messages = site.traffic(5 * MINUTE, 5, site.sms)
+    messages = site.traffic(5 * MINUTE, rate, site.sms)
 
     assert max(site.provider.calls.values()) <= 60
     assert site.recover() <= 70
@@ -235,33 +249,11 @@ def test_a_provider_that_answers_429_is_left_alone(fleet, workers):
     }
 
 
-@on_fleets
-def test_a_message_that_the_provider_refuses_pauses_nothing(fleet, workers):
-    site = Site(fleet, workers, recipe(MAIL, SMS, SHARED))
-    for_good = [site.mail("550"), site.mail(text="spam"), site.mail(text="huge"), site.sms("400")]
-    for_good += [site.module.receipt.submit("550"), site.mail("jürgen@example.org")]
-    retried = [site.mail("450"), site.sms("500"), site.module.receipt.submit("450")]
-
-    mails = site.traffic(MINUTE, 1, site.mail)
-    fleet.run(5)
-
-    assert fleet.calls["control put"] == 0
-    assert site.statuses(mails).keys() == {"completed"}
-    assert {(task.status, task.attempt) for task in map(site.queue.get, ids(for_good))} == {
-        ("failed", 1)
-    }
-    assert min(task.retry_count for task in map(site.queue.get, ids(retried))) > 3
-
-
-def ids(tasks):
-    return [task.id for task in tasks]
-
-
 @pytest.mark.long
 @on_fleets
 @pytest.mark.parametrize("state", ["refuses", "hangs"])
 def test_types_that_share_a_service_wait_together(fleet, workers, state):
-    site = Site(fleet, workers, recipe(MAIL, SHARED))
+    site = Site(fleet, workers, recipe(MAIL, SHARED) + SECOND_TYPE)
     site.provider.state = state
     functions = [site.module.receipt, site.module.reminder]
 
@@ -298,7 +290,7 @@ def test_the_failure_of_a_type_that_shares_a_service_makes_a_mail(fleet):
     assert f"`{hook}`" in PAGE.read_text("utf-8")
     site = Site(fleet, 1, f"{recipe(MAIL, SHARED, ALERT)}\n{hook}")
 
-    site.module.receipt.submit("550")
+    site.module.receipt.using(max_retries=0).submit("550")
     fleet.run(10)
 
     [(_, _, text)] = site.provider.delivered
@@ -307,32 +299,33 @@ def test_the_failure_of_a_type_that_shares_a_service_makes_a_mail(fleet):
 
 @on_fleets
 @pytest.mark.parametrize(
-    ("code", "retries", "state", "warning"),
+    ("code", "kind", "state", "warning"),
     [
-        (UNPREPARED, 3, "hangs", "threads"),
-        (UNPREPARED, 3, "refuses", "outcomes"),
-        (UNPREPARED, 15, "refuses", "outcomes"),
-        (recipe(MAIL), None, "hangs", "outcomes"),
-        (recipe(MAIL), None, "refuses", "outcomes"),
+        (UNPREPARED, "mail", "hangs", "threads"),
+        (UNPREPARED, "mail", "refuses", "outcomes"),
+        (recipe(MAIL), "mail", "hangs", "outcomes"),
+        (recipe(MAIL), "mail", "refuses", "outcomes"),
+        (recipe(MAIL, SMS), "sms", "hangs", "outcomes"),
+        (recipe(MAIL, SMS), "sms", "refuses", "outcomes"),
     ],
-    ids=["hangs", "fails", "retries", "prepared-hangs", "prepared-refuses"],
+    ids=["hangs", "fails", "retries-hangs", "retries-refuses", "pauses-hangs", "pauses-refuses"],
 )
-def test_doctor_names_the_type_within_two_minutes(fleet, workers, code, retries, state, warning):
-    site = Site(fleet, workers, code, RETRIES=retries)
-    site.traffic(fleet.vary(MINUTE), 1, site.mail)
+def test_doctor_names_the_type_within_two_minutes(fleet, workers, code, kind, state, warning):
+    site = Site(fleet, workers, code, RETRIES=3)
+    site.traffic(fleet.vary(MINUTE), 1, getattr(site, kind))
     assert site.warnings() == {}
 
     site.provider.state = state
-    site.traffic(2 * MINUTE, 1, site.mail)
+    site.traffic(2 * MINUTE, 1, getattr(site, kind))
 
     assert site.warnings().keys() == {warning}
-    assert " send_mail" in site.warnings()[warning]
+    assert f" send_{kind}" in site.warnings()[warning]
 
 
 def test_the_warnings_end_with_the_outage(fleet):
     site = Site(fleet, 1, recipe(MAIL))
     site.provider.state = "refuses"
-    mails = site.traffic(3 * MINUTE, 1, site.mail)
+    mails = site.traffic(MINUTE, 1, site.mail)
     assert site.warnings()
 
     site.recover()

@@ -2,6 +2,8 @@
 
 from pathlib import Path
 
+from buquet import RetryPolicy
+
 BASE_DIR = Path(__file__).parents[1]
 SECRET_KEY = "only to try this out"
 DEBUG = True
@@ -20,7 +22,8 @@ TASKS = {  # for buquet
     "default": {
         "BACKEND": "buquet.contrib.django.backend.BuquetBackend",
         "OPTIONS": {
-            "max_retries": 15,  # for hours, to outlast an outage
+            "max_retries": 50,  # for hours, to outlast an outage
+            "retry_policy": RetryPolicy(initial_seconds=10, max_seconds=300),
             "give_up_after": 5,  # seconds that a request waits for the store
         },
     }
@@ -60,4 +63,5 @@ TIME_ZONE = "UTC"
 # Mails become files in the folder `mail`.
 EMAIL_BACKEND = "django.core.mail.backends.filebased.EmailBackend"
 EMAIL_FILE_PATH = BASE_DIR / "mail"
+EMAIL_TIMEOUT = 10  # with a real mail server, a call that hangs would keep its thread
 DEFAULT_FROM_EMAIL = "club@example.org"

@@ -7,7 +7,7 @@ from datetime import timedelta
 from django.core.mail import send_mail
 from django.utils import timezone
 
-from buquet import Limit
+from buquet import Limit, current_context
 from buquet.contrib.django import tasks
 from club.models import Member
 
@@ -27,8 +27,15 @@ def welcome(member_id):
 
 @task  # Django's own decorator works too
 def remind(meeting):
+    # A task for each mail, so that the retries of one repeat no other.
+    in_time = send_reminder.using(expires_at=current_context().task.expires_at)
     for member in Member.objects.all():
-        send_mail(f"Soon: {meeting}", "See you there.", None, [member.email])
+        in_time.submit(member.email, meeting)
+
+
+@tasks.task("send_reminder", limit=MAIL_SERVER)
+def send_reminder(email, meeting):
+    send_mail(f"Soon: {meeting}", "See you there.", None, [email])
 
 
 @tasks.task("report")
@@ -59,5 +66,7 @@ def tell_board(new, context):
 
 @tasks.on_expired
 def report_expiry(expired):
+    if expired.name == "send_reminder":  # or an outage would cause a report for each member
+        return
     text = f"It did not start by its deadline: {expired.expiry_reason}."
     send_mail(f"Not done: {expired.name}", text, None, ["board@example.org"])
