@@ -46,8 +46,7 @@ def welcome(email):
 def remind(meeting, context):
     # A task for each mail, so that the retries of one repeat no other.
     in_time = send_reminder.using(expires_at=context.task.expires_at)
-    for email in members():
-        in_time.submit(email, meeting)
+    in_time.submit_many({"email": email, "meeting": meeting} for email in members())
 
 
 @buquet.task("send_reminder", limit=MAIL_SERVER)

@@ -29,8 +29,8 @@ def welcome(member_id):
 def remind(meeting):
     # A task for each mail, so that the retries of one repeat no other.
     in_time = send_reminder.using(expires_at=current_context().task.expires_at)
-    for member in Member.objects.all():
-        in_time.submit(member.email, meeting)
+    emails = Member.objects.values_list("email", flat=True)
+    in_time.submit_many({"email": email, "meeting": meeting} for email in emails)
 
 
 @tasks.task("send_reminder", limit=MAIL_SERVER)
