@@ -57,8 +57,9 @@ def test_every_option_of_a_command_is_in_the_docs(command: str) -> None:
 def test_help_names_each_command_with_a_whole_sentence(cli: Cli) -> None:
     shown = cli("--help").stdout
 
-    assert [name for name in COMMANDS if f"\n  {name} " not in shown] == []
-    assert "..." not in shown.partition("Commands:")[2]
+    sections = shown[shown.index("Run tasks:") :]
+    names = re.findall(r"^  ([a-z-]+) .*\w\.$", sections, re.MULTILINE)
+    assert sorted(names) == sorted([*COMMANDS, *commands.HELP_BY_GROUP])
     assert shown.startswith("Usage: buquet ")
     assert cli().stdout == shown
 
@@ -101,8 +102,10 @@ def test_who_wants_quiet_gets_no_notes_but_errors(cli: Cli, queue: Queue) -> Non
 
 
 def test_a_quiet_worker_logs_no_more_than_warnings(
-    command: Cli, worker_module: str, caplog: pytest.LogCaptureFixture
+    command: Cli, queue: Queue, worker_module: str, caplog: pytest.LogCaptureFixture
 ) -> None:
+    queue.submit("mail", delay=3600)  # a burst warns if it has to create the file
+
     result = command("worker", worker_module, "--burst", "--quiet")
 
     assert (result.exit_code, result.stderr, caplog.text) == (0, "", "")

@@ -63,7 +63,16 @@ FUNCTION_PATH_BY_COMMAND = {
     "schedule delete": "schedules:delete",
     "schedule sync": "schedules:sync",
 }
-"""The module and function of each command, in the order of the help."""
+"""The module and function of each command."""
+
+COMMANDS_BY_HEADING = {
+    "Run tasks": ("demo", "submit", "submit-many", "schedule", "worker", "sweep", "sweeper"),
+    "Inspect tasks": ("list", "status", "history", "wait", "tail"),
+    "Change tasks": ("run-now", "cancel", "expire", "replay", "resubmit", "archive"),
+    "Monitor the queue": ("stats", "report", "top", "dashboard", "workers", "doctor"),
+    "Manage the queue": ("pause", "resume", "prune", "compact", "copy", "config"),
+}
+"""The sections of the help."""
 
 HELP_BY_GROUP = {"config": "Show the configuration.", "schedule": "Manage recurring tasks."}
 """The help of each group of commands."""
