@@ -117,9 +117,9 @@ class Herd:
     """How many have left with each."""
     _processes: list[subprocess.Popen[bytes]] = field(factory=list)
     _held: dict[subprocess.Popen[bytes], int] = field(factory=dict)
-    _stopped: set[subprocess.Popen[bytes]] = field(factory=set)
+    _stops: Counter[subprocess.Popen[bytes]] = field(factory=Counter)
     _hurried: set[subprocess.Popen[bytes]] = field(factory=set)
-    """The workers that were stopped again, or held while they stopped."""
+    """The workers that were stopped a third time, or held while they stopped."""
 
     def fill(self) -> None:
         """Start as many as are missing."""
@@ -167,10 +167,10 @@ class Herd:
         return min(failures, self.log.read_text(errors="replace").count(FORCED_EXIT_MESSAGE))
 
     def _signal(self, process: subprocess.Popen[bytes], number: signal.Signals) -> None:
-        if process in self._stopped:
+        self._stops[process] += number == signal.SIGTERM
+        is_held_in_stop = number == signal.SIGSTOP and self._stops[process]
+        if is_held_in_stop or self._stops[process] >= 3:
             self._hurried.add(process)
-        if number == signal.SIGTERM:
-            self._stopped.add(process)
         process.send_signal(number)
 
     def _let_go(self) -> None:
