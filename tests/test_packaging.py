@@ -120,7 +120,7 @@ def test_the_readme_example_runs_outside_the_checkout(
     # An environment without extras, which could hide a dependency that we forgot to declare.
     python = new_python(tmp_path)
     install(python, source(tmp_path_factory.mktemp("source")))
-    (program,) = blocks(README, "python")
+    program, _ = blocks(README, "python")
     (commands,) = [each for each in blocks(README, "sh") if "python tasks.py" in each]
     (tmp_path / "tasks.py").write_text(program)
     script = f'PATH="$PWD/venv/bin"\n{commands}'

@@ -209,7 +209,7 @@ def test_the_code_that_was_promised_runs_to_the_letter(
 
 
 def test_the_program_and_the_commands_of_the_readme_run_as_they_stand(tmp_path: Path) -> None:
-    (program,) = blocks(README, "python")
+    program, _ = blocks(README, "python")
     (commands,) = [each for each in blocks(README, "sh") if "python tasks.py" in each]
     (tmp_path / "tasks.py").write_text(program)
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
@@ -237,6 +237,24 @@ def test_the_program_and_the_commands_of_the_readme_run_as_they_stand(tmp_path: 
     (first_screen,) = blocks(README, "console")
     with Terminals(tmp_path) as terminals:
         terminals.play(f"$ export BUQUET_URL=sqlite:///queue.db\n{first_screen}")
+
+
+@pytest.mark.long
+def test_the_readmes_cron_line_expires_a_task_of_its_django_site(tmp_path):
+    (tmp_path / "shop").mkdir()
+    (tmp_path / "shop/tasks.py").write_text(blocks(README, "python")[1])
+    (tmp_path / "settings.py").write_text('INSTALLED_APPS = ["shop", "buquet.contrib.django"]')
+    (tmp_path / "manage.py").write_text("import runpy; runpy.run_module('django', {}, '__main__')")
+    (tmp_path / ".venv").symlink_to(sys.prefix)
+    submit = "from shop.tasks import greet; greet.using(ttl=0).submit('Ann')"
+    cron_command = blocks(README, "")[0].lstrip("* ").replace("/srv/app", str(tmp_path))
+    env = os.environ | {"DJANGO_SETTINGS_MODULE": "settings", "BUQUET_URL": "sqlite:///queue.db"}
+
+    for words in ([sys.executable, "manage.py", "shell", "-c", submit], ["sh", "-c", cron_command]):
+        subprocess.run(words, cwd=tmp_path, env=env, check=True)
+
+    with connect(path=tmp_path / "queue.db") as queue:
+        assert [task.name for task in queue.list("expired")] == ["shop.tasks.greet"]
 
 
 @pytest.mark.parametrize("page", ["testing.md", "long-tasks.md"])
