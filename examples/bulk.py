@@ -15,7 +15,7 @@ def square(number: int) -> int:
     return number * number
 
 
-stored = queue.submit_many([square.prepare(number) for number in range(1000)], ttl_seconds=3600)
+stored = queue.submit_many([square.prepare(number) for number in range(1000)], ttl=3600)
 print(len(stored), "tasks in", len({task.batch_id for task in stored}), "batches")
 
 

@@ -35,7 +35,7 @@ ended = queue.wait(running.id, timeout=10)
 print("then:", ended.status, "by", ended.cancelled_by)
 
 queue.cancel(running.id)  # cancelling twice is harmless
-expired = long.using(ttl_seconds=0).submit()
+expired = long.using(ttl=0).submit()
 queue.wait(expired.id, timeout=10)
 try:
     queue.cancel(expired.id)

@@ -19,8 +19,8 @@ def remind(about: str, context: TaskContext) -> None:
 later = remind.using(delay=timedelta(hours=1), ttl=timedelta(minutes=5)).submit("stretch")
 print("the window is", later.expires_at - later.available_at)
 
-in_time = remind.using(ttl_seconds=60).submit("lunch")
-too_late = remind.using(ttl_seconds=0).submit("breakfast")
+in_time = remind.using(ttl=60).submit("lunch")
+too_late = remind.using(ttl=0).submit("breakfast")
 
 worker.drain()
 
@@ -35,7 +35,7 @@ except TaskExpired:
     print("there is no result")
 
 # Still wanted? Submit it again, as a new task with a new deadline.
-again = queue.resubmit(too_late.id, ttl_seconds=60)
+again = queue.resubmit(too_late.id, ttl=60)
 print(again.input["about"], again.status)
 
 # Output:

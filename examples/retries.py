@@ -32,7 +32,7 @@ def hopeless() -> None:
     raise PermanentError("no such customer")
 
 
-@tasks.task("patient", ttl_seconds=60)
+@tasks.task("patient", ttl=60)
 def patient(context: TaskContext) -> str:
     if context.task.reschedule_count < 2:
         # Not ready yet. This uses up no attempt, and moves the deadline.

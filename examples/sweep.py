@@ -3,8 +3,8 @@
 from buquet import Sweeper, TaskStatus, connect
 
 queue = connect("memory:")
-queue.submit_many([("fax", number) for number in range(20)], ttl_seconds=0)
-queue.submit("letter", ttl_seconds=3600)
+queue.submit_many([("fax", number) for number in range(20)], ttl=0)
+queue.submit("letter", ttl=3600)
 
 report = Sweeper(queue).sweep_once()
 print("expired:", report.expired)

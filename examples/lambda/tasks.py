@@ -7,7 +7,7 @@ tasks = Registry(timeout_seconds=45)  # below the grace, or a task that hangs wo
 tasks.bind(queue)
 
 
-@tasks.task("send_email", ttl_seconds=3600)
+@tasks.task("send_email", ttl=3600)
 def send_email(to: str) -> str:
     return f"sent to {to}"
 

@@ -91,6 +91,7 @@ make_worker().drain(retries=True)
 
 assert rows() == wanted, (rows(), wanted)
 assert Job.objects.filter(error="wrong price").count() == 2
+assert "\0" not in "".join(Job.objects.values_list("error", flat=True))
 cancelled = [task_id for task_id, status in wanted.items() if status == "cancelled"]
 calls = [f"{owner}: {task_id}" for task_id in cancelled for owner in ("queue", "registry")]
 assert sorted(Path("calls").read_text().splitlines()) == sorted(calls)

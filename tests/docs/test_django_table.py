@@ -26,7 +26,7 @@ from buquet import PermanentError
 def act(how, context):
     assert Job.objects.get(pk=context.task.id).status == "running"
     if how == "fail":
-        raise PermanentError("No.")
+        raise PermanentError("No.\\0")
     if how == "retry" and context.attempt == 1:
         raise ValueError("Not yet.")
     if how == "accept":
