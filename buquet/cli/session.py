@@ -25,7 +25,8 @@ from buquet.handlers.options import SubmitOptions
 from buquet.process.loading import EXAMPLE_WORKER_PATH, load_worker, require_cwd_exists
 from buquet.store import Store
 from buquet.store.location import SITE_URL_VARIABLE
-from buquet.store.names import redacted, url_of
+from buquet.store.names import full_url_of, redacted, url_of
+from buquet.store.plugins import is_plugin_url
 from buquet.store.sqlite.pool import is_missing
 from buquet.testing.sandbox import is_test_run
 
@@ -69,6 +70,10 @@ class Site:
     checks: Callable[[], Iterable[tuple[str, str, str]]] = lambda: ()
     """Yields the site's own checks for `doctor`. Each is a tuple of its name, the problem that it
     found (empty if none), and the text to show if it found none."""
+
+    def has_plugin_store_at(self, url: str) -> bool:
+        """Return whether a URL is that of the site's plug-in, which may need the site's options."""
+        return is_plugin_url(url) and url == full_url_of(self.queue.store)
 
 
 _current_site: ContextVar[Site | None] = ContextVar("site", default=None)
@@ -132,7 +137,7 @@ class Session:
             yield queue
 
     def _open_queue(self, options: Mapping[str, Any]) -> Queue:
-        if self.site and self.url is None:
+        if self.site and (self.url is None or self.site.has_plugin_store_at(self.url)):
             self.site.import_tasks()
             queue = self.site.queue
             if url_of(queue.store) == "memory:" and is_test_run():

@@ -25,6 +25,7 @@ from buquet.core.texts import clean
 from buquet.errors import BuquetError, SubmitUnclear, shortened
 from buquet.process import lifeline, stderr, stdout
 from buquet.process.stdout import OutputLost
+from buquet.store.names import with_redacted_urls
 from buquet.testing.sandbox import is_test_run
 
 DONE = 0
@@ -64,8 +65,8 @@ def exit_code_of(error: BuquetError) -> int:
 
 
 def one_line(text: str) -> str:
-    """Return a text as one line, with control characters escaped."""
-    return clean(" ".join(text.split()))
+    """Return an error's text as one line, with control characters escaped and URLs redacted."""
+    return clean(with_redacted_urls(" ".join(text.split())))
 
 
 def show_traceback(error: Exception) -> None:

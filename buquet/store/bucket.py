@@ -61,7 +61,8 @@ class BucketStore(Store, Forkable):
         self.clock: Clock = clock or SystemClock()
         self.give_up_after = in_seconds(give_up_after)
         self.entry_journal = Journal(self)
-        self._count_request = on_request or (lambda _: None)
+        # Mangled, since a subclass that counts requests may well have a method of this name.
+        self.__on_request = on_request or (lambda _: None)
         self._inherited_clients: list[Any] = []
         self._init_process_state()
         watch_forks(self)
@@ -83,7 +84,7 @@ class BucketStore(Store, Forkable):
     # --- for subclasses
 
     def create_client(self) -> Any:
-        """Return a new client, which all threads of a process will share."""
+        """Return a new client for all threads of a process. It must connect only when used."""
         raise NotImplementedError(f"{type(self).__name__} uses client, so it needs create_client.")
 
     @property
@@ -108,12 +109,12 @@ class BucketStore(Store, Forkable):
         """
         timer = self._start_retry_timer()
         while True:
-            self._count_request(request)
+            self.__on_request(request)
             yield min(timer.timeout() or READ_TIMEOUT_SECONDS, READ_TIMEOUT_SECONDS)
             if not timer.wait():
                 return
 
-    def note_server_time(self, date: datetime, elapsed: timedelta) -> None:
+    def note_server_time(self, date: datetime, elapsed: float | timedelta) -> None:
         """Learn the store's time from a response that has just arrived, even one with an error.
 
         A store that never calls this goes by the clock of each machine.
@@ -123,7 +124,7 @@ class BucketStore(Store, Forkable):
             elapsed: how long the request has taken.
         """
         now = self.clock.monotonic()
-        self._store_clock.observe(date.replace(microsecond=0), now - elapsed.total_seconds(), now)
+        self._store_clock.observe(date.replace(microsecond=0), now - in_seconds(elapsed), now)
 
     # --- the protocol
 

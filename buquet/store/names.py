@@ -18,12 +18,14 @@ OMISSION = "…"
 PLUGIN_URL_ATTRIBUTE = "_buquet_url"
 """The attribute in which a plug-in's store keeps the URL that opened it."""
 
-_PLAIN_URL = re.compile(r"sqlite:///|s3://[\w.-]+/")
+_PLAIN_URL = re.compile(r"sqlite:///|s3://[\w.-]+/|[\w+.-]+:///[^?]*$")
 """The start of a URL whose path may hold an @ or a question mark, but no credential."""
 
 _URL_PARTS = re.compile(
     r"(?P<scheme>[\w+.-]+://)?((?P<login>.*)@)?(?P<place>[^?]*)(\?(?P<query>.*))?", re.DOTALL
 )
+
+_URL_IN_TEXT = re.compile(r"(?<![\w+.-])[\w+.-]+://[^\s']*[^\s'.,?)]")
 
 
 def url_of(store: Store) -> str:
@@ -56,12 +58,17 @@ def redacted(url: str) -> str:
     return parts["scheme"] + login + parts["place"] + query
 
 
+def with_redacted_urls(text: str) -> str:
+    """Return a text whose URLs show no credentials."""
+    return _URL_IN_TEXT.sub(lambda match: redacted(match[0]), text)
+
+
 def without_secrets_of(url: str, text: str) -> str:
     """Return a text without the parts of a URL that may be credentials."""
     parts = _split(url)
     text = text.replace(url, redacted(url))
     values = (parameter.partition("=")[2] for parameter in parts["query"].split("&"))
-    for secret in filter(None, (*parts["login"].split(":"), *values)):
+    for secret in filter(None, (*re.split("[:/?#@]", parts["login"]), *values)):
         for spelling in (secret, unquote(secret)):
             text = re.sub(rf"(?<!\w){re.escape(spelling)}(?!\w)", OMISSION, text)
     return text
@@ -86,8 +93,11 @@ def _lies_inside(target: Any, source: Any) -> bool:
         with suppress(OSError):  # one of them does not exist
             return Path(source.path).samefile(target.path)
         return False
-    if url == "memory:" or OMISSION in url or not f"{url_of(target)}/".startswith(f"{url}/"):
+    if url == "memory:" or not f"{url_of(target)}/".startswith(f"{url}/"):
         return False
+    if OMISSION in url:  # the stores may differ in what their names leave out
+        full_url = full_url_of(source)
+        return full_url != url and f"{full_url_of(target)}/".startswith(f"{full_url}/")
     if url.startswith("s3:"):  # another provider may have a bucket of the same name
         return bool(source.client.meta.endpoint_url == target.client.meta.endpoint_url)
     return True

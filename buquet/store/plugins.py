@@ -18,7 +18,7 @@ GROUP = "buquet.stores"
 
 BUILT_IN_SCHEMES = ("memory", "s3", "sqlite")
 
-_SCHEME = re.compile(r"[a-z][a-z0-9+.-]*(?=:)")
+_SCHEME = re.compile(r"[\w+.-]+(?=:)")
 
 
 @cache

@@ -14,6 +14,7 @@ from typer.testing import CliRunner
 
 from buquet import connect
 from buquet.cli.app import app
+from buquet.cli.session import Site, within
 from tests.cli.command_tree import commands_of
 from tests.docs.reading import ROOT, blocks
 from tests.support.store_plugins import installing_plugins
@@ -112,6 +113,17 @@ def test_processes_and_isolated_handlers_get_the_url_and_options(url, tmp_path, 
     assert "WARNING" not in done.stderr
 
 
+def test_a_sites_copy_has_the_options_of_its_plugin(url):
+    strict_url = url.replace("folder", "strict", 1)
+    queue = connect(strict_url, token="own option")
+    queue.submit("mail")
+
+    with within(Site(queue, "")):
+        result = CliRunner().invoke(app, ["copy", strict_url, "sqlite:///backup.db"])
+
+    assert result.exit_code == 0, result.output
+
+
 def test_every_command_that_ends_works_and_shows_no_password(url, tmp_path):
     queue = connect()
     late = queue.submit("mail", ttl_seconds=0).id
@@ -144,6 +156,7 @@ def test_every_command_that_ends_works_and_shows_no_password(url, tmp_path):
 
     assert late in outputs["list"]
     assert PASSWORD not in str(outputs)
+    assert PASSWORD not in CliRunner().invoke(app, ["stats", url]).output  # without --url
     others = dict(commands_of(get_command(app))).keys() - outputs.keys()
     assert others == {"demo", "compact", "worker", "dashboard", "sweeper", "tail"}
 

@@ -86,6 +86,7 @@ def run_copies(seed, family):
 def _copy(world, target, name, chance, is_killed):
     part, server, reports = world._part(Actor(name, "operator")), world.server, []
     ours, theirs = Remote(server, part, chance), Remote(target.store, part, chance)
+    ours.unique_url = "simulated://source"
     theirs.requests_left = chance.randrange(10, 60) if is_killed else None
     before = {task.id: task for task in server.tasks()}
 

@@ -67,7 +67,9 @@ def test_the_check_for_pruning_invents_no_etag():
 
 
 def refuse(url, **_):
-    raise ValueError(f"bad URL {url}; bad key {url.rpartition('=')[2]}")
+    raise ValueError(
+        f"bad URL {url}; bad host {url.split('/')[2]}; bad key {url.rpartition('=')[2]}"
+    )
 
 
 @pytest.fixture
@@ -102,7 +104,7 @@ def test_a_plugin_gets_its_url_and_options(install, monkeypatch):
 def test_a_bad_plugin_fails_only_its_own_scheme_and_shows_no_credential(install, targets, text):
     for number, target in enumerate(targets):
         install(f"odd{number}", odd=target, memory=target)
-    url = "odd://ann:hunter2@host/queue?key=hunter3"
+    url = "odd://ann:hunter2/x@host/queue?key=hunter3"
 
     with pytest.raises(ConfigurationError, match=text) as caught:
         connect(url)
@@ -116,6 +118,7 @@ def test_a_bad_plugin_fails_only_its_own_scheme_and_shows_no_credential(install,
     [
         ("pg+ssl://ann:a/b@c@host/db", "pg+ssl://…@host/db"),
         ("az://box?user=ann@example.org&key=hunter2", "az://…"),
+        ("folder:///home/ann@corp", "folder:///home/ann@corp"),
         ("sqlite:////home/ann@corp/queue.db", "sqlite:////home/ann@corp/queue.db"),
     ],
 )
@@ -146,9 +149,30 @@ def test_two_stores_are_not_taken_for_one_source(install, url):
     assert target.schedules.get("nightly")
 
 
-def test_a_plugins_store_is_not_copied_into_itself(install):
+@pytest.mark.parametrize("is_from_0_7", [False, True])
+def test_the_backup_of_a_store_without_a_url_follows_its_changes(monkeypatch, is_from_0_7):
+    source = Queue(BareStore())
+    target = connect("memory:")
+    source.schedules.save("nightly", "report", every=86400)
+    source.pause()
+    with monkeypatch.context() as patch:
+        if is_from_0_7:
+            patch.setattr("buquet.client.copy.source_name.url_of", lambda _: "s3:")
+        source.copy_to(target)
+    source.schedules.disable("nightly")
+    source.resume()
+
+    report = source.copy_to(target)
+
+    assert not report.conflicts
+    assert not target.paused()
+    assert not target.schedules.get("nightly").is_enabled
+
+
+@pytest.mark.parametrize("url", ["bare://host/a", "bare://ann:pw@host/a"])
+def test_a_plugins_store_is_not_copied_into_itself(install, url):
     with pytest.raises(ConfigurationError, match="lies inside"):
-        connect("bare://host/a").copy_to(connect("bare://host/a/b"))
+        connect(url).copy_to(connect(f"{url}/b"))
 
 
 class Server(BucketStore):

@@ -15,6 +15,7 @@ from attrs import define, evolve, field
 from buquet.client.copy.batches import BatchCopier
 from buquet.client.copy.differences import Differences
 from buquet.client.copy.records import RecordCopier
+from buquet.client.copy.source_name import is_same_source, name_source
 from buquet.clock import EPOCH
 from buquet.concurrency.fan_out import act_on_each
 from buquet.core import codec, keys
@@ -24,7 +25,7 @@ from buquet.ledger.shared_records import read_record
 from buquet.pickles import public
 from buquet.store import Change, Conflict, Store, check_store
 from buquet.store.base import StoreProxy
-from buquet.store.names import OMISSION, require_separate, url_of
+from buquet.store.names import require_separate
 
 logger = logging.getLogger(__name__)
 
@@ -59,14 +60,15 @@ def copy_queue(
 ) -> CopyReport:
     """Copy a queue, and then compare both sides. See `Queue.copy_to`."""
     require_separate(source.store, target.store)
+    source_name = name_source(source.store, may_write=not is_dry)
     if is_dry:
-        last = _read_last_copy(source, target)
+        last = _read_last_copy(source_name, target)
         return _rehearse(source, target, last, on_progress)
 
     check_store(target.store)
     if target.journal:  # copied batches get no records
         target.journal.move_start(target.latest())
-    last = _read_last_copy(source, target)
+    last = _read_last_copy(source_name, target)
     copy = _Pass(source, target, last, follows_dependencies=True)
     if copy.record.versions != last.versions:
         # If this copy dies, the next must not take its writes for the target's own.
@@ -89,17 +91,17 @@ def _rehearse(
     return _Pass(source, stand_in, last, follows_dependencies=False).run(on_progress)
 
 
-def _read_last_copy(source: Ledger, target: Ledger) -> CopyRecord:
-    """Read the target's record of the last copy. It is blank unless surely from this source."""
+def _read_last_copy(source_name: str, target: Ledger) -> CopyRecord:
+    """Read the target's record of the last copy. It is blank unless that came from this source."""
     last, _ = read_record(
         target.store,
         keys.LAST_COPY,
         partial(codec.decode, kind=CopyRecord),
         partial(logger.warning, "The copy compares every object: %s"),
     )
-    if last is None or last.source != url_of(source.store) or OMISSION in last.source:
-        return CopyRecord(source=url_of(source.store))
-    return last
+    if last and is_same_source(last.source, source_name):
+        return evolve(last, source=source_name)
+    return CopyRecord(source=source_name)
 
 
 def _write_last_copy(target: Ledger, record: CopyRecord) -> None:

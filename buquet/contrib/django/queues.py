@@ -193,7 +193,7 @@ def _real_store_urls() -> set[str]:
     urls = set()
     for place in real_store_locations():
         with suppress(ConfigurationError):  # then nobody can write to it
-            urls.add(full_url_at(place))
+            urls.add(full_url_at(place).rstrip("/"))
     return urls - {"memory:"}
 
 
@@ -208,7 +208,7 @@ def _is_forbidden_in_tests(queue: Queue, options: Mapping[str, Any]) -> bool:
     names_store = options.keys() & sandbox.LOCATION_OPTIONS and not options.get("immediate")
     by_default = names_store and not has_test_database
     is_allowed = getattr(settings, "BUQUET_REAL_QUEUE_IN_TESTS", by_default)
-    return not is_allowed and full_url_of(queue.store) in _real_store_urls()
+    return not is_allowed and full_url_of(queue.store).rstrip("/") in _real_store_urls()
 
 
 def _in_memory_queue_for(real: Queue, options: Mapping[str, Any]) -> Queue:

@@ -1,0 +1,44 @@
+"""Names the source of a copy. Its target must not take another source's state for changes."""
+
+from __future__ import annotations
+
+import logging
+import secrets
+
+from buquet.errors import StoreAccessDenied, StoreRefused
+from buquet.store import Store
+from buquet.store.names import OMISSION, url_of
+
+logger = logging.getLogger("buquet.client.copy.passes")
+
+NAME_KEY = "locks/name"
+"""The random name of a store that its URL does not tell from others. Copies leave it behind."""
+
+_RANDOM_NAME_PREFIX = "store:"
+
+
+def name_source(store: Store, *, may_write: bool) -> str:
+    """Return a store's URL. If that is incomplete, return a random name, which the store keeps."""
+    url = url_of(store)
+    if OMISSION not in url:
+        return url
+    if stored := store.get(NAME_KEY):
+        return _RANDOM_NAME_PREFIX + stored.body.decode(errors="replace")
+    name = secrets.token_hex(16)
+    try:
+        if may_write:
+            store.put(NAME_KEY, name.encode(), if_absent=True)
+    except (StoreAccessDenied, StoreRefused) as error:
+        logger.warning(
+            "The source can't keep a name, so the next copy will not recognize it, and will take "
+            "its changed schedules for conflicts. Give the store a unique_url. %s",
+            error,
+        )
+    return _RANDOM_NAME_PREFIX + name
+
+
+def is_same_source(recorded_name: str, name: str) -> bool:
+    """Return whether the record of a copy is of the source that has this name."""
+    # Up to 0.7, all stores without a URL were called so. Their backups must go on.
+    was_unnamed = recorded_name == "s3:" or recorded_name.startswith("s3:///")
+    return recorded_name == name or (was_unnamed and name.startswith(_RANDOM_NAME_PREFIX))
