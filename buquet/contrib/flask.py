@@ -336,7 +336,7 @@ def _command(script: ScriptInfo, arguments: tuple[str, ...]) -> None:
 
     queue = current_app.extensions["buquet"].queue
     click.get_current_context().with_resource(sandbox.children_confined_to(queue))
-    pass_app_to_children(script, arguments)
+    pass_app_to_children(script)
     os.environ["BUQUET_URL"] = full_url_of(queue.store)
     options = _connect_options_of(current_app)
     for name, variable in (

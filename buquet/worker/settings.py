@@ -121,7 +121,7 @@ class Settings:
     on_ending: Callable[[], None] = lambda: None
     """Called when a run starts to stop, for whatever reason. It must neither block nor raise."""
     on_lingering: Callable[[], None] = _warn_of_lingering
-    """Called once if the last of `max_tasks` outlast the grace period, and threads are idle."""
+    """Called once if the last of `max_tasks` take long, and threads are idle."""
     factory: partial[Any] | None = None
     """Makes the same worker in a child process, for isolated handlers. Its arguments are
     positional, and either module-level variables or picklable."""

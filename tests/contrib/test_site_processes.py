@@ -297,25 +297,22 @@ def create_app():
     return app
 
 def set_config(context, _, value):
+    print("The option is parsed.")
     context.ensure_object(ScriptInfo).config = value
 
-def make_command():
-    option = click.Option(["-c", "--config"], callback=set_config, expose_value=False)
-    return FlaskGroup(create_app=create_app, params=[option])
-"""
+option = click.Option(["-c", "--config"], callback=set_config, expose_value=False)
 
-AT_TOP_LEVEL = "command = make_command()\nif __name__ == '__main__': command()"
-UNNAMED = "if __name__ == '__main__': make_command()()"
-IN_MAIN_BLOCK = "if __name__ == '__main__': command = make_command(); command()"
+if __name__ == "__main__":
+    FlaskGroup(create_app=create_app, params=[option])()
+"""
 
 
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("manage", "config"),
     [
-        ({"manage.py": FLASK_COMMAND + AT_TOP_LEVEL}, "live"),
-        ({"manage.py": FLASK_COMMAND + UNNAMED}, "default"),
-        ({"manage.py": FLASK_COMMAND + IN_MAIN_BLOCK}, "default"),
+        ({"manage.py": FLASK_COMMAND}, "live"),
+        ({"manage.py": FLASK_COMMAND.replace("= value", "= object()")}, "default"),
     ],
     indirect=["manage"],
 )
@@ -326,4 +323,5 @@ def test_children_get_the_options_of_a_flask_sites_command_or_warn(manage, tmp_p
         log = manage("-c", "live", "buquet", "worker", "--burst", "--processes=1", "--threads=1")
 
         assert [queue.get(task.id).output for task in tasks] == [config, config]
+    assert log.count("The option is parsed.") == 1
     assert ("options (--config)" in log) == (config == "default")

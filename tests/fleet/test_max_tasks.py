@@ -133,12 +133,12 @@ def test_a_hook_gets_only_the_grace_period(fleet):
 
 
 @pytest.mark.parametrize(("threads", "reports"), [(1, 0), (2, 1)])
-def test_a_worker_lingers_once_the_grace_period_is_over_and_a_thread_is_idle(
+def test_a_worker_lingers_after_the_default_grace_period_at_most_if_a_thread_is_idle(
     fleet, caplog, threads, reports
 ):
     logging.disable(logging.NOTSET)
     fleet.submit(600)
-    start(fleet, threads=threads)
+    start(fleet, threads=threads, grace=3600)
 
     fleet.run(GRACE - 1)
     assert "--processes" not in caplog.text

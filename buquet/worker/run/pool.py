@@ -33,6 +33,10 @@ from buquet.worker.settings import Settings
 
 logger = logging.getLogger("buquet.worker.run")  # users filter their logs by this name
 
+MAX_IDLE_GRACE_SECONDS = 30.0
+"""After `max_tasks`, a worker counts as lingering after this much of its grace period. Sites with
+long tasks have long grace periods, in which no new task would start."""
+
 STUCK_HOOK_SECONDS = 300.0
 """How long a thread may stay in one hook before it is replaced."""
 
@@ -84,7 +88,7 @@ class Pool:
         self._task_numbers = count(1)
         self.is_at_max_tasks = False
         self._handlers_give_up_at = math.inf
-        self._is_lingering = False
+        self._lingers_from = math.inf
         self._stuck_hooks: list[TimedHook] = []
         self.watchdog = Watchdog(context.ledger.store.clock, self._abandon)
         self._runner = Runner(
@@ -199,14 +203,16 @@ class Pool:
         logger.info("Reached max_tasks. Taking no more tasks, and stopping when these have ended.")
         # Not at once: the last task has just started, and needs time to get anywhere.
         grace = self._settings.grace.total_seconds()
-        self._handlers_give_up_at = self._ledger.store.clock.monotonic() + grace
+        now = self._ledger.store.clock.monotonic()
+        self._handlers_give_up_at = now + grace
+        self._lingers_from = now + min(grace, MAX_IDLE_GRACE_SECONDS)
 
     def report_lingering(self) -> None:
-        """Report, once, that threads are idle while the last tasks outlast the grace period."""
-        if not self.is_at_max_tasks or self._is_lingering or not self._is_stopping():
+        """Report, once, that threads are idle while the last of `max_tasks` take long."""
+        if not self.is_at_max_tasks or self._ledger.store.clock.monotonic() < self._lingers_from:
             return
         if 0 < len(self._claims.all()) < self._settings.threads:
-            self._is_lingering = True
+            self._lingers_from = math.inf
             self._settings.on_lingering()
 
     def _finish(self, outcome: Outcome) -> None:
