@@ -51,17 +51,17 @@ runpy.run_module("buquet", run_name="__main__")
 
 
 def recipes_of_the_manual(mail_port):
-    """Return them as one module. Only the server's address and two times differ."""
+    """Return them as one module. Only the server's address and the times differ."""
     blocks = [
         "from buquet import Registry\ntasks = Registry()",
-        *python_under(ROOT / "docs/outages.md", "A service that refuses or hangs"),
+        *python_under(ROOT / "docs/outages.md", "Retrying until it is back"),
         *python_under(ROOT / "docs/recipes.md", "Fairness between tenants"),
     ]
     code = "\n".join(blocks)
     changes = {
         '"mail.example.org"': f'"127.0.0.1", {mail_port}',
         "timeout=10": "timeout=2",
-        "duration=60": "duration=1",
+        "initial_seconds=10, max_seconds=300": "initial_seconds=1, max_seconds=5",
     }
     for written, scaled in changes.items():
         assert code.count(written) == 1
