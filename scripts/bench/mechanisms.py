@@ -15,9 +15,9 @@ from attrs import frozen
 
 from buquet import __version__
 from buquet.core import index
-from buquet.worker.scheduler.lanes import WAITING, LaneKey
-from buquet.worker.scheduler.pace import PollTimes
-from buquet.worker.scheduler.table import TableRow
+from buquet.worker.scheduler.backlog.lanes import WAITING, LaneKey
+from buquet.worker.scheduler.backlog.table import TableRow
+from buquet.worker.scheduler.finding.pace import PollTimes
 from scripts.bench import mechanisms_workloads as workloads
 from scripts.bench.figures import Beside, Figure
 from scripts.bench.mechanisms_workloads import Result, Workload
@@ -75,7 +75,7 @@ MECHANISMS = (
     Mechanism(
         "growing pauses",
         workloads.traffic_of_another_type,
-        {"scheduler.pace.Pace._pause_since_claim": returns(0)},
+        {"scheduler.finding.pace.Pace._pause_since_claim": returns(0)},
     ),
     Mechanism(
         "the doorbell",
@@ -96,28 +96,32 @@ MECHANISMS = (
     Mechanism(
         "follow-up polls",
         workloads.traffic_without_rings,
-        {"scheduler.pace.FOLLOW_UP_POLL_FACTOR": -1},
+        {"scheduler.finding.pace.FOLLOW_UP_POLL_FACTOR": -1},
     ),
     Mechanism(
         "peeks",
         workloads.priority_behind_a_backlog,
-        {"scheduler.pace.Pace._with_peeks": lambda _, _pace, poll_at: PollTimes(poll_at)},
+        {"scheduler.finding.pace.Pace._with_peeks": lambda _, _pace, poll_at: PollTimes(poll_at)},
     ),
     Mechanism(
         "the watermark",
         workloads.old_backlog_of_others,
         # The watermark lies a year back.
-        {"scheduler.scans.index": altered(index, "MAX_ENTRY_BACKDATE_MINUTES", 365 * 24 * 60)},
+        {
+            "scheduler.finding.scans.index": altered(
+                index, "MAX_ENTRY_BACKDATE_MINUTES", 365 * 24 * 60
+            )
+        },
     ),
     Mechanism(
         "short polls",
         workloads.new_backlog_of_others,
-        {"scheduler.scans.Scans.has_long_backlog": returns(False)},
+        {"scheduler.finding.scans.Scans.has_long_backlog": returns(False)},
     ),
     Mechanism(
         "reviews",
         workloads.slow_submit,
-        {"scheduler.scans.Scans.due_at": with_altered("has_long_backlog", False)},
+        {"scheduler.finding.scans.Scans.due_at": with_altered("has_long_backlog", False)},
     ),
     # --- dividing the work
     Mechanism(
@@ -128,38 +132,38 @@ MECHANISMS = (
     Mechanism(
         "shares of delayed tasks",
         workloads.delayed_tasks,
-        {"scheduler.scans.Scans._parse": with_altered("_is_remote", False)},
+        {"scheduler.finding.scans.Scans._parse": with_altered("_is_remote", False)},
     ),
     Mechanism(
         "avoiding contended batches",
         workloads.shared_batches,
-        {"scheduler.ready_queue.ReadyQueue._ownership_tier": _ignore_contention},
+        {"scheduler.backlog.ready_queue.ReadyQueue._ownership_tier": _ignore_contention},
     ),
     Mechanism(
         "overtaking",
         workloads.stuck_peer,
-        {"scheduler.ready_queue.ReadyQueue.note_listing": skip},
+        {"scheduler.backlog.ready_queue.ReadyQueue.note_listing": skip},
     ),
     Mechanism(
         "claim hints",
         workloads.long_tasks,
-        {"scheduler.table.Table.claim_hints": returns("")},
+        {"scheduler.backlog.table.Table.claim_hints": returns("")},
     ),
     Mechanism(
         "early refills",
         workloads.parts_of_a_join,
-        {"scheduler.table.MAX_PEERS_BATCHES_WITHOUT_REFILL": 10**9},
+        {"scheduler.backlog.table.MAX_PEERS_BATCHES_WITHOUT_REFILL": 10**9},
     ),
     # --- the order
     Mechanism(
         "deadlines at risk",
         workloads.codes_beside_videos,
-        {"scheduler.ready_queue.ReadyQueue._is_at_risk": returns(False)},
+        {"scheduler.backlog.ready_queue.ReadyQueue._is_at_risk": returns(False)},
     ),
     Mechanism(
         "the quota of old tasks",
         workloads.flood_of_deadlines,
-        {"scheduler.old_task_quota.OldTaskQuota.may_jump": returns(True)},
+        {"scheduler.choosing.old_task_quota.OldTaskQuota.may_jump": returns(True)},
     ),
     Mechanism(
         "the guard for priorities",
@@ -169,35 +173,35 @@ MECHANISMS = (
     Mechanism(
         "the round robin",
         workloads.customers_beside_an_import,
-        {"scheduler.rules.Rules.tenant_of": returns("")},
+        {"scheduler.limits.rules.Rules.tenant_of": returns("")},
     ),
     Mechanism(
         "shares of new tenants",
         workloads.many_tenants_at_once,
-        {"scheduler.round_robin.RoundRobin._order_among_new_tenants": _by_tier_and_age},
+        {"scheduler.backlog.round_robin.RoundRobin._order_among_new_tenants": _by_tier_and_age},
     ),
     Mechanism(
         "prefetch",
         workloads.batches_of_short_tasks,
-        {"scheduler.rules.Rules.prefetch_count": returns(0)},
+        {"scheduler.limits.rules.Rules.prefetch_count": returns(0)},
     ),
     # --- memory
     Mechanism(
         "lanes",
         workloads.priority_beyond_the_table,
         # The table keeps the oldest entries, whatever their priority.
-        {"scheduler.table.LaneKey": returns(LaneKey(0))},
+        {"scheduler.backlog.table.LaneKey": returns(LaneKey(0))},
     ),
     Mechanism(
         "the waiting lane",
         workloads.free_key_behind_spent_rates,
-        {"scheduler.table.Table._classify": _keep_waiting_batches_in_their_lanes},
+        {"scheduler.backlog.table.Table._classify": _keep_waiting_batches_in_their_lanes},
     ),
     # --- expiry
     Mechanism(
         "tracked deadlines",
         workloads.deadlines_on_a_busy_worker,
-        {"scheduler.deadlines.Deadlines.add": skip},
+        {"scheduler.finding.deadlines.Deadlines.add": skip},
     ),
     Mechanism(
         "the line for expiry",
@@ -208,7 +212,7 @@ MECHANISMS = (
     Mechanism(
         "idle slots",
         workloads.traffic_under_a_limit,
-        {"scheduler.grants.REMOTE_IDLE_SLOT_SECONDS": 0},
+        {"scheduler.limits.grants.REMOTE_IDLE_SLOT_SECONDS": 0},
     ),
     Mechanism(
         "other kinds first",

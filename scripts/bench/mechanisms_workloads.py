@@ -88,7 +88,7 @@ def _steady_traffic(
 
 def _table_of(entries: int) -> mock._patch:
     """Shrink the table, so that a backlog which takes little CPU time does not fit into it."""
-    return mock.patch("buquet.worker.scheduler.table.MAX_CANDIDATES", entries)
+    return mock.patch("buquet.worker.scheduler.backlog.table.MAX_CANDIDATES", entries)
 
 
 # --- finding work

@@ -5,7 +5,7 @@ from datetime import timedelta
 
 import pytest
 
-from buquet.worker.scheduler import ready_queue, table
+from buquet.worker.scheduler.backlog import ready_queue, table
 from tests.simulation.run import run_seed
 
 

@@ -16,7 +16,7 @@ from buquet import (
     StoreUnavailable,
     Worker,
 )
-from buquet.worker.scheduler import table
+from buquet.worker.scheduler.backlog import table
 from tests.docs.reading import ROOT
 from tests.fleet.fleet import PRICES, Remote, new_fleet
 from tests.simulation.engine import Process

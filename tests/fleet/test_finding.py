@@ -6,7 +6,7 @@ import pytest
 
 from buquet import StoreUnavailable, Sweeper
 from buquet.core import keys
-from buquet.worker.scheduler.table import Table, _hash_entry_key
+from buquet.worker.scheduler.backlog.table import Table, _hash_entry_key
 from tests.fleet.test_order import CLAIM, POLL_MAX
 
 

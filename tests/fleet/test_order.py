@@ -5,7 +5,7 @@ from itertools import groupby
 
 import pytest
 
-from buquet.worker.scheduler import table
+from buquet.worker.scheduler.backlog import table
 
 POLL_MAX = 5
 CLAIM = 0.2

@@ -9,7 +9,7 @@ from attrs import evolve
 
 from buquet.clock import EPOCH
 from buquet.core import index, keys
-from buquet.worker.scheduler import ready_queue
+from buquet.worker.scheduler.backlog import ready_queue
 from tests.fleet import (
     test_backlog_work,
     test_cost,
@@ -26,17 +26,18 @@ from tests.fleet import (
     test_waiting,
 )
 from tests.simulation.faults.planting import Fault, altered, returns, skip, with_altered
-from tests.worker import test_scans, test_scheduler
+from tests.worker.scheduler import test_scheduler
+from tests.worker.scheduler.finding import test_scans
 
 ROSTER = "worker.scheduler.roster"
-QUEUE = "worker.scheduler.ready_queue"
-TABLE = "worker.scheduler.table.Table"
-SCANS = "worker.scheduler.scans.Scans"
-QUOTA = "worker.scheduler.old_task_quota"
-ROUND_ROBIN = "worker.scheduler.round_robin"
-LANE = "worker.scheduler.lanes.Lane"
-RULES = "worker.scheduler.rules.Rules"
-RINGS = "worker.scheduler.rings"
+QUEUE = "worker.scheduler.backlog.ready_queue"
+TABLE = "worker.scheduler.backlog.table.Table"
+SCANS = "worker.scheduler.finding.scans.Scans"
+QUOTA = "worker.scheduler.choosing.old_task_quota"
+ROUND_ROBIN = "worker.scheduler.backlog.round_robin"
+LANE = "worker.scheduler.backlog.lanes.Lane"
+RULES = "worker.scheduler.limits.rules.Rules"
+RINGS = "worker.scheduler.finding.rings"
 SCHEDULER = "worker.scheduler.scheduler"
 
 # The fixtures of the tests below.
@@ -358,7 +359,7 @@ FAULTS = [
     ),
     noticed(
         "full keys are read twice as often",
-        "worker.scheduler.grants.Grants._wait_for_slot",
+        "worker.scheduler.limits.grants.Grants._wait_for_slot",
         _twice_as_often,
         test_waiting.test_many_full_keys_are_read_at_a_bounded_pace_until_they_are_free,
     ),
@@ -430,7 +431,7 @@ FAULTS = [
     ),
     noticed(
         "a task without a ring is not followed up",
-        "worker.scheduler.pace.FOLLOW_UP_POLL_FACTOR",
+        "worker.scheduler.finding.pace.FOLLOW_UP_POLL_FACTOR",
         -1,
         test_missing_rings.test_steady_traffic_without_rings_is_prompt_and_cheap,
     ),
@@ -442,7 +443,7 @@ FAULTS = [
     ),
     noticed(
         "the deadlines of entries that are gone are kept",
-        "worker.scheduler.deadlines.Deadlines.remove_unlisted",
+        "worker.scheduler.finding.deadlines.Deadlines.remove_unlisted",
         returns(None),
         test_expiry.test_the_deadline_of_a_task_that_has_ended_costs_no_read,
     ),

@@ -5,7 +5,7 @@ from collections import Counter
 import pytest
 
 from buquet import Limit, RetryPolicy, Worker
-from buquet.worker.scheduler import table
+from buquet.worker.scheduler.backlog import table
 from tests.fleet import test_expiry, test_order, test_urgent
 from tests.fleet.fleet import Fleet
 from tests.fleet.tenants import THREADS, Job, Site, draw, ideal, ideal_starts, run

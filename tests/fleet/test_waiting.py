@@ -8,7 +8,8 @@ from buquet import Limit
 from buquet.core.slots import Holder, LimitRecord
 from buquet.handlers.limit import LimitKey
 from buquet.ledger.limit_records import SavedLimit
-from buquet.worker.scheduler import grants, table
+from buquet.worker.scheduler.backlog import table
+from buquet.worker.scheduler.limits import grants
 from tests.fleet.test_order import CLAIM, POLL_MAX
 from tests.fleet.test_shared_limits import ONE_EACH, Limited
 

@@ -8,22 +8,22 @@ from datetime import timedelta
 from functools import partial
 from unittest import mock
 
-from buquet.worker.scheduler.rules import Rules
+from buquet.worker.scheduler.limits.rules import Rules
 from tests.simulation import tenants
 from tests.simulation.plan import Plan
 
 CONSTANTS = {
-    "table": ["worker.scheduler.table.MAX_CANDIDATES"],
-    "page": ["worker.scheduler.scans.PAGE", "worker.scheduler.peeks.PAGE"],
+    "table": ["worker.scheduler.backlog.table.MAX_CANDIDATES"],
+    "page": ["worker.scheduler.finding.scans.PAGE", "worker.scheduler.finding.peeks.PAGE"],
     "short page": [
-        "worker.scheduler.scans.SHORT_PAGE_KEYS",
-        "worker.scheduler.peeks.SHORT_PAGE_KEYS",
+        "worker.scheduler.finding.scans.SHORT_PAGE_KEYS",
+        "worker.scheduler.finding.peeks.SHORT_PAGE_KEYS",
     ],
-    "watch": ["worker.scheduler.pace.REVISION_CHECK_SECONDS"],
-    "full keys": ["worker.scheduler.grants.MAX_LIMIT_READS_PER_POLL"],
-    "spent keys": ["worker.scheduler.grants.MAX_REMEMBERED_FULL_LIMITS"],
+    "watch": ["worker.scheduler.finding.pace.REVISION_CHECK_SECONDS"],
+    "full keys": ["worker.scheduler.limits.grants.MAX_LIMIT_READS_PER_POLL"],
+    "spent keys": ["worker.scheduler.limits.grants.MAX_REMEMBERED_FULL_LIMITS"],
     "misses": ["worker.scheduler.scheduler.MAX_FULL_LIMIT_READS_IN_A_ROW"],
-    "confirm": ["worker.scheduler.grants.SLOT_CONFIRM_SECONDS"],
+    "confirm": ["worker.scheduler.limits.grants.SLOT_CONFIRM_SECONDS"],
     "recheck": [
         "core.dependencies.DEPENDENCY_RECHECK_INTERVAL",
         "sweeper.blocked.DEPENDENCY_RECHECK_INTERVAL",
@@ -37,14 +37,14 @@ CONSTANTS = {
     "small join": ["core.dependencies.MIN_BATCHES_TO_SAVE_PROGRESS"],
     "join reads": ["core.dependencies.MAX_READS_PER_CHECK"],
     "tasks per key": ["client.submit.unique.KEPT_TASKS_PER_KEY", "core.copies.KEPT_TASKS_PER_KEY"],
-    "reads": ["worker.scheduler.pace.DOORBELL_READS_PER_POLL"],
+    "reads": ["worker.scheduler.finding.pace.DOORBELL_READS_PER_POLL"],
     "cover": ["core.doorbell.MAX_COVER_SECONDS"],
-    "deadlines": ["worker.scheduler.deadlines.MAX_TRACKED_ENTRIES"],
+    "deadlines": ["worker.scheduler.finding.deadlines.MAX_TRACKED_ENTRIES"],
     "local control gap": ["worker.heartbeat.LOCAL_CONTROL_GAP_SECONDS"],
     "delete delay": ["store.s3.store.ENTRY_DELETE_DELAY_SECONDS"],
     "long delete delay": ["worker.claim.chores.MAX_ENTRY_DELETE_DELAY_SECONDS"],
     "cancel notes": ["core.records.MAX_CANCEL_NOTES"],
-    "late at once": ["worker.scheduler.deadlines.MAX_LATE_BATCHES"],
+    "late at once": ["worker.scheduler.finding.deadlines.MAX_LATE_BATCHES"],
 }
 """Where each is defined or imported. Plans use only the names, so they survive a move."""
 

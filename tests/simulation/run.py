@@ -21,7 +21,7 @@ from buquet.ledger.worker_records import WorkerRecords
 from buquet.store.journal import JOURNAL
 from buquet.sweeper import Sweeper
 from buquet.worker.execute.watchdog import TimedAttempt
-from buquet.worker.scheduler import table
+from buquet.worker.scheduler.backlog import table
 from tests.simulation import (
     doorbell_plans,
     feature_plans,

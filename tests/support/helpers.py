@@ -46,9 +46,9 @@ def shrink_pages(monkeypatch: pytest.MonkeyPatch) -> None:
         "client.query.changes.PAGE": PAGE,
         "client.query.listed.PAGE": PAGE,
         "sweeper.sweeper.OLDEST_BATCHES_READ_PER_SWEEP": PAGE,
-        "worker.scheduler.scans.PAGE": PAGE,
-        "worker.scheduler.scans.SHORT_PAGE_KEYS": PAGE // 10,
-        "worker.scheduler.table.MAX_CANDIDATES": 5 * PAGE,
+        "worker.scheduler.finding.scans.PAGE": PAGE,
+        "worker.scheduler.finding.scans.SHORT_PAGE_KEYS": PAGE // 10,
+        "worker.scheduler.backlog.table.MAX_CANDIDATES": 5 * PAGE,
         "store.base.PAGE": PAGE,  # last, or a module that is imported above would keep this value
     }.items():
         monkeypatch.setattr(f"buquet.{path}", size)

@@ -27,7 +27,7 @@ from buquet.handlers.limit import parse_rate
 from buquet.store import MemoryStore
 from buquet.testing import FakeClock, FaultyStore
 from buquet.worker.jobs import Claim
-from buquet.worker.scheduler.usage import LocalLimit
+from buquet.worker.scheduler.limits.usage import LocalLimit
 from tests.support.helpers import World, work
 
 T = TypeVar("T")

@@ -20,7 +20,7 @@ from tests.simulation.faults.planting import (
 catalog = Catalog("features")
 add, wrap = catalog.add, catalog.wrap
 
-GRANTS = "worker.scheduler.grants.Grants"
+GRANTS = "worker.scheduler.limits.grants.Grants"
 SCHEDULER = "worker.scheduler.scheduler.Scheduler"
 LIMITS = "ledger.limit_records.LimitRecords"
 IS_RENEWED = "core.slots.worker_renews_slots"
@@ -105,7 +105,12 @@ def _(write, grants, grant, record, slots, now, starts=()):
     return write(grants, grant, record, slots, now, starts)
 
 
-add("rate", "a start never lapses", "worker.scheduler.grants._Grant.count_stale_starts", returns(0))
+add(
+    "rate",
+    "a start never lapses",
+    "worker.scheduler.limits.grants._Grant.count_stale_starts",
+    returns(0),
+)
 
 
 # --- leak

@@ -2,8 +2,8 @@
 
 from buquet.core.model import TaskStatus
 from buquet.errors import DamagedObject
-from buquet.worker.scheduler.lanes import LATE, WAITING, LaneKey
-from buquet.worker.scheduler.table import TableRow
+from buquet.worker.scheduler.backlog.lanes import LATE, WAITING, LaneKey
+from buquet.worker.scheduler.backlog.table import TableRow
 from tests.simulation.faults.planting import Catalog, altered
 
 catalog = Catalog("progress")
@@ -15,7 +15,7 @@ SCHEDULER = "worker.scheduler.scheduler.Scheduler"
 @wrap(
     "idle|prompt",
     "batches of a spent rate keep their room",
-    "worker.scheduler.table.Table._classify",
+    "worker.scheduler.backlog.table.Table._classify",
 )
 def _(classify, table, candidate, now):
     row = classify(table, candidate, now)
@@ -24,7 +24,9 @@ def _(classify, table, candidate, now):
     return row
 
 
-@wrap("idle", "a spent rate stays closed for too long", "worker.scheduler.grants.Grants._close")
+@wrap(
+    "idle", "a spent rate stays closed for too long", "worker.scheduler.limits.grants.Grants._close"
+)
 def _(close, grants, key, reason, until, now):
     close(grants, key, reason, until + 60, now + 60)
 
@@ -37,7 +39,7 @@ def _(reserve, scheduler, *rest, **options):
 @wrap(
     "missed",
     "tasks with a near deadline are given up",
-    "worker.scheduler.ready_queue.ReadyQueue.push",
+    "worker.scheduler.backlog.ready_queue.ReadyQueue.push",
 )
 def _(push, queue, candidate, lane, now):
     push(queue, candidate, LATE if candidate.deadline < candidate.due + 4 else lane, now)

@@ -13,7 +13,7 @@ catalog = Catalog("prompt")
 add, wrap = catalog.add, catalog.wrap
 
 ROSTER = "worker.scheduler.roster"
-DEADLINES = "worker.scheduler.deadlines"
+DEADLINES = "worker.scheduler.finding.deadlines"
 
 # --- writers
 
@@ -75,7 +75,7 @@ def _(decode, body, now):
 add(
     "prompt",
     "a task from a clock that is ahead is left to a busy peer",
-    "worker.scheduler.scans.CLOCK_ERROR_SECONDS",
+    "worker.scheduler.finding.scans.CLOCK_ERROR_SECONDS",
     0.0,
 )
 add("prompt", "each worker keeps only one watch", f"{ROSTER}._watches", returns([0]))
@@ -83,13 +83,13 @@ add("prompt", "a busy worker rings for nobody", "worker.run.poller.Poller._ring_
 add(
     "prompt",
     "a doorbell that can't be read is relied on",
-    "worker.scheduler.pace.Pace._idle_poll_times",
+    "worker.scheduler.finding.pace.Pace._idle_poll_times",
     with_altered("_rings.is_readable", True),
 )
 add(
     "punctual",
     "a seen delayed entry is not polled for",
-    "worker.scheduler.scans.Scans.ensure_poll_before",
+    "worker.scheduler.finding.scans.Scans.ensure_poll_before",
     skip,
 )
 add(
@@ -101,8 +101,8 @@ add(
 
 # --- urgent tasks beside a backlog
 
-PACE = "worker.scheduler.pace.Pace"
-QUOTA = "worker.scheduler.old_task_quota.OldTaskQuota"
+PACE = "worker.scheduler.finding.pace.Pace"
+QUOTA = "worker.scheduler.choosing.old_task_quota.OldTaskQuota"
 
 add(
     "priority",
@@ -119,7 +119,7 @@ add(
 add(
     "priority",
     "a peek skips the first moments after the last",
-    "worker.scheduler.peeks.PEEK_OVERLAP_SECONDS",
+    "worker.scheduler.finding.peeks.PEEK_OVERLAP_SECONDS",
     -0.2,
 )
 add("crowded", "old tasks get every fourth start", f"{QUOTA}.shares_threads", returns(False))

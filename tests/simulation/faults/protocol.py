@@ -14,8 +14,8 @@ from buquet.errors import StoreError, StoreUnclear
 from buquet.ledger.compare_and_set import Lost
 from buquet.ledger.worker_records import EXPIRED_LEASE_CACHE_TTL
 from buquet.sweeper.repair import repair_index
-from buquet.worker.scheduler.lanes import LATE
-from buquet.worker.scheduler.tiers import OWN
+from buquet.worker.scheduler.backlog.lanes import LATE
+from buquet.worker.scheduler.backlog.tiers import OWN
 from tests.simulation.faults.planting import (
     Catalog,
     altered,
@@ -389,13 +389,17 @@ def _(poll, drain):
     poll(drain)
 
 
-@wrap("G2", "polls skip the keys of older formats", "worker.scheduler.scans.Scans._parse")
+@wrap("G2", "polls skip the keys of older formats", "worker.scheduler.finding.scans.Scans._parse")
 def _(parse, *arguments):
     entry = parse(*arguments)
     return entry if entry and entry.micros is not None else None
 
 
-@wrap("G2", "the shares of others are left to them", "worker.scheduler.ready_queue.ReadyQueue.push")
+@wrap(
+    "G2",
+    "the shares of others are left to them",
+    "worker.scheduler.backlog.ready_queue.ReadyQueue.push",
+)
 def _(push, queue, candidate, lane, now):
     push(queue, candidate, lane if queue._ownership_tier(candidate, now) == OWN else LATE, now)
 
@@ -414,7 +418,7 @@ def _(pauses_read, scheduler, paused, **options):
     pauses_read(scheduler, {*scheduler._rules.paused_names, *paused}, **options)
 
 
-add("pause", "a pause is not obeyed", "worker.scheduler.rules.is_paused", returns(False))
+add("pause", "a pause is not obeyed", "worker.scheduler.limits.rules.is_paused", returns(False))
 add("pause", "the newer pause wins", "core.records.longer_pause", lambda _, _stored, new: new)
 add("pause", "a pause is not extended", "core.records.longer_pause", lambda _, stored, _new: stored)
 add(
@@ -449,7 +453,7 @@ def _(write_record, store, key, control, etag, tries):
 add(
     "G2",
     "what was cut off a lane is not listed again",
-    "worker.scheduler.table.Lane.refill_at",
+    "worker.scheduler.backlog.table.Lane.refill_at",
     with_altered("reads_until_refill", math.inf),
 )
 

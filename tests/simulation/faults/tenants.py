@@ -6,7 +6,11 @@ catalog = Catalog("tenants")
 wrap = catalog.wrap
 
 
-@wrap("idle", "a tenant gets one task at a time", "worker.scheduler.round_robin.RoundRobin.first")
+@wrap(
+    "idle",
+    "a tenant gets one task at a time",
+    "worker.scheduler.backlog.round_robin.RoundRobin.first",
+)
 def _(first, round_robin, may_start, plain_item):
     def is_without_claims(batch):
         return not any(round_robin._standings[batch.tenant].claims_by_kind.values())

@@ -15,8 +15,8 @@ import math
 from attrs import define, field
 
 from buquet.worker.messages import Candidate
-from buquet.worker.scheduler.ready_queue import Choice
-from buquet.worker.scheduler.rules import Rules
+from buquet.worker.scheduler.backlog.ready_queue import Choice
+from buquet.worker.scheduler.limits.rules import Rules
 
 URGENT_PER_OLD = 3
 """How many starts, seconds or threads urgent tasks get for each that old tasks get."""

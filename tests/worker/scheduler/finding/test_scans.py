@@ -10,7 +10,7 @@ from buquet import Queue, Worker, connect
 from buquet.core import keys
 from buquet.ledger.due_entries import IN_EACH_SHARD, select_due_entries
 from buquet.store.sqlite import SqliteStore
-from buquet.worker.scheduler import table
+from buquet.worker.scheduler.backlog import table
 from tests.support.helpers import World, wait_until, work
 
 

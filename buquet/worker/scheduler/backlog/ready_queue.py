@@ -20,10 +20,10 @@ from zlib import crc32
 from attrs import define, field
 
 from buquet.worker.messages import Candidate
-from buquet.worker.scheduler.lanes import LATE, LaneKey
+from buquet.worker.scheduler.backlog.lanes import LATE, LaneKey
+from buquet.worker.scheduler.backlog.round_robin import RoundRobin
+from buquet.worker.scheduler.backlog.tiers import CONTENDED, OTHERS, OVERTAKEN, OWN, HeapItem
 from buquet.worker.scheduler.roster import Roster
-from buquet.worker.scheduler.round_robin import RoundRobin
-from buquet.worker.scheduler.tiers import CONTENDED, OTHERS, OVERTAKEN, OWN, HeapItem
 
 DEADLINE_RISK_MARGIN_SECONDS = 10.0
 """A task is at risk of missing its deadline if the time left is less than this margin plus twice

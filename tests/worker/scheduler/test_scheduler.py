@@ -19,7 +19,8 @@ from buquet.handlers.handler import Handler
 from buquet.store import Listed
 from buquet.worker.jobs import Claim
 from buquet.worker.messages import LimitRequest, ScanKind, WaitReason
-from buquet.worker.scheduler import Scheduler, Usage, table
+from buquet.worker.scheduler import Scheduler, Usage
+from buquet.worker.scheduler.backlog import table
 from buquet.worker.scheduler.scheduler import LOWER_PRIORITY_WAIT_SECONDS
 from buquet.worker.settings import Settings
 from tests.support.helpers import World
@@ -364,9 +365,7 @@ def test_nothing_else_touches_its_state():
     methods = {name for name in vars(Scheduler) if not name.startswith("_")}
     allowed, used = {"scheduler": methods}, set()
     for path in Path(buquet.__file__).parent.glob("worker/**/*.py"):
-        for node in (
-            () if path.parent.name == "scheduler" else ast.walk(ast.parse(path.read_bytes()))
-        ):
+        for node in () if "scheduler" in path.parts else ast.walk(ast.parse(path.read_bytes())):
             owner = ast.unparse(node.value) if isinstance(node, ast.Attribute) else ""
             if (name := owner.rpartition(".")[2].lstrip("_")) in allowed:
                 assert node.attr in allowed[name], (path, node.lineno)

@@ -18,10 +18,13 @@ from buquet.core.model import Task
 from buquet.handlers.handler import Handler
 from buquet.worker.jobs import MAX_RESULT_WRITE_DELAY_SECONDS, PREFETCHED_WORK_SECONDS, Claim
 from buquet.worker.messages import Candidate, MayStartVerdict, WaitReason, is_paused
-from buquet.worker.scheduler.grants import Grants
-from buquet.worker.scheduler.ready_queue import DEADLINE_RISK_MARGIN_SECONDS, OccupiedSeconds
+from buquet.worker.scheduler.backlog.ready_queue import (
+    DEADLINE_RISK_MARGIN_SECONDS,
+    OccupiedSeconds,
+)
+from buquet.worker.scheduler.limits.grants import Grants
+from buquet.worker.scheduler.limits.usage import LocalLimit, Usage
 from buquet.worker.scheduler.roster import Roster
-from buquet.worker.scheduler.usage import LocalLimit, Usage
 
 MAX_PREFETCH_PER_THREAD = 64
 """The most tasks that a worker prefetches per thread. If it crashes, they all wait for its

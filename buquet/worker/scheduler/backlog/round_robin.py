@@ -20,9 +20,9 @@ from typing import NamedTuple
 from attrs import define, field
 
 from buquet.worker.messages import Candidate
-from buquet.worker.scheduler.lanes import LaneKey
+from buquet.worker.scheduler.backlog.lanes import LaneKey
+from buquet.worker.scheduler.backlog.tiers import HeapItem
 from buquet.worker.scheduler.roster import Roster
-from buquet.worker.scheduler.tiers import HeapItem
 
 MAX_NEW_TENANTS_IN_A_ROW = 7
 """After this many turns of new tenants, another tenant goes first. Otherwise an endless stream of

@@ -17,12 +17,12 @@ from buquet.core import keys
 from buquet.ledger.reader import ListedEntry
 from buquet.store import PAGE, Listed
 from buquet.worker.messages import Candidate, PageRequest
-from buquet.worker.scheduler.scans import (
+from buquet.worker.scheduler.backlog.table import Table
+from buquet.worker.scheduler.finding.scans import (
     CLOCK_ERROR_SECONDS,
     SHORT_PAGE_KEYS,
     skips_through_long_shards,
 )
-from buquet.worker.scheduler.table import Table
 
 PEEK_OVERLAP_SECONDS = 2.0
 """A peek lists the entries due since the last poll or peek, and this much earlier, because an entry

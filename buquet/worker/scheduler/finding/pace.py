@@ -12,10 +12,10 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from buquet.worker.messages import Candidate
-from buquet.worker.scheduler.peeks import Peeks
-from buquet.worker.scheduler.rings import Rings
+from buquet.worker.scheduler.finding.peeks import Peeks
+from buquet.worker.scheduler.finding.rings import Rings
+from buquet.worker.scheduler.finding.scans import Scans
 from buquet.worker.scheduler.roster import FleetPosition, Roster
-from buquet.worker.scheduler.scans import Scans
 from buquet.worker.settings import Settings
 
 REVISION_CHECK_SECONDS = 0.025

@@ -23,11 +23,18 @@ from attrs import define
 
 from buquet.core.keys import EntrySortKey
 from buquet.worker.messages import BurstStatus, Candidate
-from buquet.worker.scheduler.lanes import ALL_TENANTS, LATE, WAITING, Lane, LaneKey, ttl_class
-from buquet.worker.scheduler.ready_queue import ReadyQueue
+from buquet.worker.scheduler.backlog.lanes import (
+    ALL_TENANTS,
+    LATE,
+    WAITING,
+    Lane,
+    LaneKey,
+    ttl_class,
+)
+from buquet.worker.scheduler.backlog.ready_queue import ReadyQueue
+from buquet.worker.scheduler.backlog.round_robin import RoundRobin
+from buquet.worker.scheduler.limits.rules import Rules
 from buquet.worker.scheduler.roster import Roster
-from buquet.worker.scheduler.round_robin import RoundRobin
-from buquet.worker.scheduler.rules import Rules
 
 MAX_CANDIDATES = 5000
 """How many due candidates are kept, in all lanes together. The `WAITING` lane, for batches whose

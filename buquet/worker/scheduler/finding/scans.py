@@ -22,10 +22,10 @@ from buquet.ledger.reader import ListedEntry
 from buquet.ledger.watermark import FULL_SCAN_INTERVAL
 from buquet.store import PAGE, Listed
 from buquet.worker.messages import Candidate, PageRequest, ScanKind
-from buquet.worker.scheduler.lanes import WAITING, LaneKey
-from buquet.worker.scheduler.ready_queue import ReadyQueue
+from buquet.worker.scheduler.backlog.lanes import WAITING, LaneKey
+from buquet.worker.scheduler.backlog.ready_queue import ReadyQueue
+from buquet.worker.scheduler.backlog.table import Table
 from buquet.worker.scheduler.roster import Roster
-from buquet.worker.scheduler.table import Table
 
 POLL_OVERLAP_SECONDS = 5.0
 """With a long backlog, a poll lists only the entries due since the last poll, and this much

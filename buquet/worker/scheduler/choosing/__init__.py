@@ -1,0 +1,1 @@
+"""Chooses the batches to read and the tasks to claim."""

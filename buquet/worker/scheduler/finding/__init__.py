@@ -1,0 +1,1 @@
+"""Decides when to list which keys, and puts the listed entries into the backlog."""

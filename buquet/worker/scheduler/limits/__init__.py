@@ -1,0 +1,1 @@
+"""Decides whether a task may start, given the handlers, pauses and limits."""
