@@ -168,7 +168,7 @@ MECHANISMS = (
     Mechanism(
         "the guard for priorities",
         workloads.batch_above_long_tasks,
-        {"scheduler.scheduler.Scheduler._make_lower_priorities_wait": skip},
+        {"scheduler.choosing.order.Order.make_lower_priorities_wait": skip},
     ),
     Mechanism(
         "the round robin",
@@ -217,7 +217,7 @@ MECHANISMS = (
     Mechanism(
         "other kinds first",
         workloads.other_type_behind_spent_rates,
-        {"scheduler.scheduler.OTHER_KINDS_FIRST_SECONDS": 0},
+        {"scheduler.choosing.order.OTHER_KINDS_FIRST_SECONDS": 0},
     ),
 )
 

@@ -54,9 +54,7 @@ def test_every_function_on_the_way_is_in_its_file(file: str, name: str) -> None:
 def test_the_places_to_make_a_change_exist() -> None:
     places = PLACED.findall(prose(ARCHITECTURE))
 
-    assert {"Scheduler.first", "FUNCTION_PATH_BY_COMMAND", "ACTIONS"} <= {
-        name for name, _ in places
-    }
+    assert {"Order.first", "FUNCTION_PATH_BY_COMMAND", "ACTIONS"} <= {name for name, _ in places}
     for name, file in places:
         assert attrgetter(name)(module_of(file))
 

@@ -26,7 +26,7 @@ from tests.fleet import (
     test_waiting,
 )
 from tests.simulation.faults.planting import Fault, altered, returns, skip, with_altered
-from tests.worker.scheduler import test_scheduler
+from tests.worker.scheduler.choosing import test_order as test_scheduler_order
 from tests.worker.scheduler.finding import test_scans
 
 ROSTER = "worker.scheduler.roster"
@@ -38,7 +38,9 @@ ROUND_ROBIN = "worker.scheduler.backlog.round_robin"
 LANE = "worker.scheduler.backlog.lanes.Lane"
 RULES = "worker.scheduler.limits.rules.Rules"
 RINGS = "worker.scheduler.finding.rings"
-SCHEDULER = "worker.scheduler.scheduler"
+ORDER = "worker.scheduler.choosing.order"
+READS = "worker.scheduler.choosing.reads.Reads"
+RESERVATIONS = "worker.scheduler.choosing.reservations.Reservations"
 
 # The fixtures of the tests below.
 kept_as_placed = test_backlog_work.kept_as_placed
@@ -181,7 +183,7 @@ FAULTS = [
     ),
     noticed(
         "an old batch takes every free thread",
-        f"{SCHEDULER}.Scheduler._leave_threads_to_urgent",
+        f"{RESERVATIONS}._leave_threads_to_urgent",
         lambda _original, scheduler, chosen, *_: chosen,
         test_urgent.test_the_turn_of_an_old_batch_takes_only_its_quarter,
     ),
@@ -298,7 +300,7 @@ FAULTS = [
     ),
     noticed(
         "lower priorities do not wait for a refill",
-        f"{SCHEDULER}.Scheduler._is_refill_worth_waiting_for",
+        f"{ORDER}.Order._is_refill_worth_waiting_for",
         returns(False),
         test_order.test_lower_priorities_wait_while_more_of_a_higher_one_is_listed,
     ),
@@ -353,7 +355,7 @@ FAULTS = [
     ),
     noticed(
         "reads of closed keys never yield",
-        f"{SCHEDULER}.OTHER_KINDS_FIRST_SECONDS",
+        f"{ORDER}.OTHER_KINDS_FIRST_SECONDS",
         0,
         test_waiting.test_a_new_worker_runs_other_tasks_while_it_reads_closed_keys,
     ),
@@ -455,21 +457,21 @@ FAULTS = [
     ),
     noticed(
         "a batch that has lost a race is passed",
-        f"{SCHEDULER}.Scheduler.claimed",
-        with_altered("_make_lower_priorities_wait", skip),
-        test_scheduler.test_a_lower_priority_waits_a_moment_for_a_claim_that_has_lost_a_race,
+        f"{RESERVATIONS}.claimed",
+        with_altered("_order.make_lower_priorities_wait", skip),
+        test_scheduler_order.test_a_lower_priority_waits_a_moment_for_a_claim_that_has_lost_a_race,
     ),
     noticed(
         "a batch that another thread is writing is passed",
-        f"{SCHEDULER}.Scheduler.reads_ended",
-        with_altered("_make_lower_priorities_wait", skip),
-        test_scheduler.test_a_lower_priority_waits_for_a_batch_that_another_thread_is_writing,
+        f"{READS}.reads_ended",
+        with_altered("_order.make_lower_priorities_wait", skip),
+        test_scheduler_order.test_a_lower_priority_waits_for_a_batch_that_another_thread_is_writing,
     ),
     noticed(
         "a batch that is being read is passed under its limit",
-        f"{SCHEDULER}.Scheduler._wait_for_rivals_being_read",
-        with_altered("_make_lower_priorities_wait", skip),
-        test_scheduler.test_a_lower_priority_leaves_the_slot_to_a_batch_that_is_being_read,
+        f"{ORDER}.Order.wait_for_rivals_being_read",
+        with_altered("make_lower_priorities_wait", skip),
+        test_scheduler_order.test_a_lower_priority_leaves_the_slot_to_a_batch_that_is_being_read,
     ),
     noticed(
         "a delayed task is left to a peer that has not heard of it",

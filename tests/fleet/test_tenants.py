@@ -374,13 +374,13 @@ def test_a_worker_forgets_the_tenants_that_it_has_served(fleet, small_table):
     for tenant in range(400):
         site.submit(tenant, [0.5])
     fleet.run(6)
-    assert len(scheduler._round_robin._standings) <= 2 * table.MAX_CANDIDATES + THREADS
+    assert len(scheduler._queue._round_robin._standings) <= 2 * table.MAX_CANDIDATES + THREADS
 
     fleet.finish()
     fleet.run(30)
 
-    assert list(scheduler._round_robin._standings) == [""]
-    assert not scheduler._round_robin._places
+    assert list(scheduler._queue._round_robin._standings) == [""]
+    assert not scheduler._queue._round_robin._places
     assert not any(tenant for times in scheduler._queue._reached_due_times for _, tenant in times)
 
 

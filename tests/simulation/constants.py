@@ -22,7 +22,7 @@ CONSTANTS = {
     "watch": ["worker.scheduler.finding.pace.REVISION_CHECK_SECONDS"],
     "full keys": ["worker.scheduler.limits.grants.MAX_LIMIT_READS_PER_POLL"],
     "spent keys": ["worker.scheduler.limits.grants.MAX_REMEMBERED_FULL_LIMITS"],
-    "misses": ["worker.scheduler.scheduler.MAX_FULL_LIMIT_READS_IN_A_ROW"],
+    "misses": ["worker.scheduler.choosing.order.MAX_FULL_LIMIT_READS_IN_A_ROW"],
     "confirm": ["worker.scheduler.limits.grants.SLOT_CONFIRM_SECONDS"],
     "recheck": [
         "core.dependencies.DEPENDENCY_RECHECK_INTERVAL",

@@ -215,7 +215,7 @@ def work(worker: Worker) -> None:
         if not run.dispatcher.next_claim():
             run.claims.write_due_results(at_once=True)
         scheduler = run.dispatcher._scheduler
-        if scheduler._scans.due_at(ScanKind.REFILL) <= scheduler._now:
+        if scheduler._scans.due_at(ScanKind.REFILL) <= scheduler._load.now:
             run.poller.step()
         return run.dispatcher.next(block=False) or run.dispatcher.take_chore(math.inf)
 
@@ -230,7 +230,7 @@ def work(worker: Worker) -> None:
                         raise problem
                     clock.sleep(1)
                     run.claims.write_due_results()
-                if not (run.dispatcher.next_claim() or run.dispatcher._scheduler.first()):
+                if not (run.dispatcher.next_claim() or run.dispatcher._scheduler.order.first()):
                     run.poller.poll_once()
         finally:
             run.stopper.release_remaining_claims()

@@ -236,7 +236,7 @@ def test_what_is_due_in_a_batch_that_is_held_is_no_reason_to_poll_again_soon(wor
     world.clock.advance(seconds=4.9)
 
     with run.dispatcher.scheduling() as scheduler:
-        assert scheduler.first().tasks == 4
+        assert scheduler.order.first().tasks == 4
         assert scheduler.plan().scans == ()
 
 

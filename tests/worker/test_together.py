@@ -197,7 +197,7 @@ def test_whatever_interrupts_it_each_batch_is_left_as_it_was(world: Shop) -> Non
         read_one(run)
     world.shared.before = len
     assert run.claims.count_batches_with_unwritten_results() == 0
-    assert run.dispatcher._scheduler._reserved_tasks == 0
+    assert run.dispatcher._scheduler._load.reserved_tasks == 0
 
     world.clock.advance(seconds=30)
     run.heartbeat.beat()

@@ -712,9 +712,9 @@ def test_a_claim_that_fails_keeps_no_result_of_its_batch_back(world: World) -> N
         run = worker._run
         assert run is not None
         if input == "first":
-            candidate = run.dispatcher._scheduler.first()
+            candidate = run.dispatcher._scheduler.order.first()
             store.fail_before(len(store.calls) + 1, StoreUnavailable("No route."))
-            run.dispatcher._scheduler.read_begun(candidate)
+            run.dispatcher._scheduler.reads.read_begun(candidate)
             run.pool.do(candidate)
         return input
 

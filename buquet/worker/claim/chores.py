@@ -61,7 +61,9 @@ class Chores:
         """
         context = self._context
         with context.dispatcher.scheduling() as scheduler:
-            is_next = not (scheduler.verdict(loaded.batch.task_type).reason or scheduler.first())
+            is_next = not (
+                scheduler.verdict(loaded.batch.task_type).reason or scheduler.order.first()
+            )
         if not is_next or context.batches.get(loaded.batch.id):
             return False
         write = Write(

@@ -35,12 +35,12 @@ def read_and_claim(context: ClaimContext, first: Candidate) -> None:
     won: Sequence[Candidate] = ()
     try:
         with dispatcher.scheduling() as scheduler:
-            candidates += scheduler.begin_similar_reads(first)
+            candidates += scheduler.reads.begin_similar_reads(first)
             is_alone = not scheduler.has_peers()
         won = _claim_tasks(context, _read_claimable_batches(context, candidates, is_alone=is_alone))
     finally:
         with dispatcher.scheduling() as scheduler:
-            if scheduler.reads_ended(candidates, won):
+            if scheduler.reads.reads_ended(candidates, won):
                 dispatcher.timer.wake()
 
 
@@ -179,7 +179,7 @@ def _load_batch(
         return found
     if found is index.EntryState.STALE:
         with context.dispatcher.scheduling() as scheduler:
-            scheduler.entry_dropped(candidate.entry.key)
+            scheduler.finder.entry_dropped(candidate.entry.key)
     else:  # for as long again as the entry has existed: its commit is slow, or was abandoned
         postpone(
             context,

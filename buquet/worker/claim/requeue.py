@@ -22,7 +22,7 @@ DAMAGED_REREAD_SECONDS = 600.0
 def offer(context: ClaimContext, candidate: Candidate) -> None:
     """Give a candidate to the scheduler, and wake the poll loop in time for its next read."""
     with context.dispatcher.scheduling() as scheduler:
-        scheduler.batch_seen(candidate)
+        scheduler.reads.batch_seen(candidate)
     if (seconds := candidate.not_before - context.ledger.now().timestamp()) > 0:
         context.dispatcher.timer.wake(seconds)
 
@@ -51,7 +51,7 @@ def requeue_unclaimed(context: ClaimContext, batches: Sequence[ClaimedBatch]) ->
     # Under the first lock, no older state of a batch is entered after a newer one.
     with context.batches.lock, context.dispatcher.scheduling() as scheduler:
         for key in ended:  # another process may have ended the batch
-            scheduler.entry_dropped(key)
+            scheduler.finder.entry_dropped(key)
         now = context.ledger.now()
         for held in taken:
             if not (held.is_closed or held.is_writing):
@@ -69,7 +69,7 @@ def _offer_unclaimed(
         candidate = held.chooser.with_pending_task_details(scheduler, candidate, held.batch)
         if candidate.not_before > now.timestamp():
             context.dispatcher.timer.wake(candidate.not_before - now.timestamp())
-    scheduler.batch_seen(candidate)
+    scheduler.reads.batch_seen(candidate)
 
 
 def requeue(

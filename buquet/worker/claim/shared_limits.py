@@ -45,7 +45,7 @@ class SharedLimits:
             StoreError: if the limit can't be read or written, unless the request only gives back.
         """
         with self._dispatcher.scheduling() as scheduler:
-            if not scheduler.begin_limit_request(request):
+            if not scheduler.limit_requests.begin_limit_request(request):
                 return False
             now = self._ledger.store.clock.monotonic()
             self._cache = {key: each for key, each in self._cache.items() if now < each.fresh_until}
@@ -69,7 +69,7 @@ class SharedLimits:
             logger.warning("Could not give back unused slots of a limit: %s", error)
         finally:
             with self._dispatcher.scheduling() as scheduler:
-                scheduler.limit_request_ended(request, written, pause)
+                scheduler.limit_requests.limit_request_ended(request, written, pause)
             self._dispatcher.timer.wake()
         return True
 
@@ -95,11 +95,11 @@ class SharedLimits:
         record = saved.record
         if record.holders:
             with self._dispatcher.scheduling() as scheduler:
-                is_short = scheduler.is_short_of_slots(request, record)
+                is_short = scheduler.limit_requests.is_short_of_slots(request, record)
             if is_short:
                 record = ledger.limits.without_expired_holders(key, record, ledger.now())
         with self._dispatcher.scheduling() as scheduler:
-            write = scheduler.limit_read(request, record, ledger.rng.random())
+            write = scheduler.limit_requests.limit_read(request, record, ledger.rng.random())
             if write is None:
                 if not (request.tasks or scheduler.verdict(request.kind, key).is_long_wait):
                     fresh_until = ledger.store.clock.monotonic() + LIMIT_RECORD_CACHE_SECONDS

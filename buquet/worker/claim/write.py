@@ -245,7 +245,9 @@ def _outcomes_by_task(outcomes: Sequence[Outcome]) -> dict[str, Outcome]:
 def _explain_expiry(context: ClaimContext, held: ClaimedBatch, task: Task) -> str:
     limit = held.chooser.limit_key_of(task) or index.entry_of(held.batch).limit
     with context.dispatcher.scheduling() as scheduler:
-        return scheduler.why_late(task, limit, context.record, context.ledger.latest())
+        return scheduler.expiry_reasons.why_late(
+            task, limit, context.record, context.ledger.latest()
+        )
 
 
 def _reserve(context: ClaimContext, drafts: Sequence[_Draft]) -> None:
@@ -254,7 +256,7 @@ def _reserve(context: ClaimContext, drafts: Sequence[_Draft]) -> None:
     if claiming := [draft for draft in drafts if draft.claimable]:
         with context.dispatcher.scheduling() as scheduler:
             for draft in claiming:
-                draft.reserved = scheduler.reserve(
+                draft.reserved = scheduler.reservations.reserve(
                     index.entry_of(draft.write.held.batch).key,
                     draft.claimable,
                     draft.limit,
@@ -327,7 +329,7 @@ def _dispatch_claims(context: ClaimContext, drafts: Sequence[_Draft]) -> None:
     reserving = [draft for draft in drafts if draft.reserved.tasks]
     with dispatcher.scheduling() as scheduler:
         for draft in reserving:
-            has_slots = scheduler.claimed(draft.reserved, len(draft.claims))
+            has_slots = scheduler.reservations.claimed(draft.reserved, len(draft.claims))
             for claim in draft.claims:
                 claim.is_lost |= not has_slots
         is_open = dispatcher.end_claiming([claim for each in reserving for claim in each.claims])

@@ -59,7 +59,9 @@ class Expiry:
         dispatcher = self._dispatcher
         while not dispatcher.is_closed:
             with dispatcher.scheduling() as scheduler:
-                late, next_in = scheduler.take_entries_to_expire(self._next_deadline_by_entry)
+                late, next_in = scheduler.finder.take_entries_to_expire(
+                    self._next_deadline_by_entry
+                )
             self._next_deadline_by_entry = {}
             if not late:
                 dispatcher.expiry_timer.wait(min(max(next_in, 0.001), MAX_DEADLINE_WAIT_SECONDS))
@@ -138,7 +140,9 @@ class Expiry:
             paused = self._ledger.control.last.paused
             return timing.why_late(task, paused, self._fleet, self._record.queue_by_type)
         with self._dispatcher.scheduling() as scheduler:
-            return scheduler.why_late(task, limit, self._record, self._ledger.latest())
+            return scheduler.expiry_reasons.why_late(
+                task, limit, self._record, self._ledger.latest()
+            )
 
 
 def _next_deadline(batch: Batch, now: datetime) -> float:

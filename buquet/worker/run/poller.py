@@ -127,7 +127,7 @@ class Poller:
         reading = doorbell.read() if self._reads_doorbell else doorbell.revision()
         self._doorbell_reading = reading
         with self._dispatcher.scheduling() as scheduler:
-            scheduler.doorbell_read(reading, begun)
+            scheduler.finder.doorbell_read(reading, begun)
         is_healthy = reading and reading.ring and ScanKind.POLL not in self.problems
         if is_healthy and self._health_file:
             self._health_file.touch()
@@ -184,7 +184,7 @@ class Poller:
 
     def _begin_scan(self, kind: ScanKind, *, whole: bool = False) -> PageRequest | None:
         with self._dispatcher.scheduling() as scheduler:
-            return scheduler.scan_begun(kind, whole=whole)
+            return scheduler.finder.scan_begun(kind, whole=whole)
 
     def _run_scan(self, kind: ScanKind, request: PageRequest | None) -> None:
         try:
@@ -217,7 +217,7 @@ class Poller:
         is_look_back = kind is ScanKind.LOOK_BACK
         look_back_in = dispatcher.dependency_checks.note_page(page, is_look_back=is_look_back)
         with dispatcher.scheduling() as scheduler:
-            result = scheduler.page_listed(kind, page, look_back_in)
+            result = scheduler.finder.page_listed(kind, page, look_back_in)
         dispatcher.expiry_timer.wake(result.next_deadline_in)
         warn_of_unhandled(result.unhandled_types, self._types_needing_no_warning)
         return result.next_page

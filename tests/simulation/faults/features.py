@@ -21,7 +21,7 @@ catalog = Catalog("features")
 add, wrap = catalog.add, catalog.wrap
 
 GRANTS = "worker.scheduler.limits.grants.Grants"
-SCHEDULER = "worker.scheduler.scheduler.Scheduler"
+RESERVATIONS = "worker.scheduler.choosing.reservations.Reservations"
 LIMITS = "ledger.limit_records.LimitRecords"
 IS_RENEWED = "core.slots.worker_renews_slots"
 CHECKED = "core.dependencies.checked"
@@ -61,7 +61,7 @@ def _(without_expired_holders, limits, key, record, now):
     return evolve(record, holders=tuple(each for each in record.holders if each.worker_id in kept))
 
 
-@wrap("concurrency", "a claim starts on a slot from before a lapse", f"{SCHEDULER}.claimed")
+@wrap("concurrency", "a claim starts on a slot from before a lapse", f"{RESERVATIONS}.claimed")
 def _(claimed, *arguments):
     claimed(*arguments)
     return True
@@ -126,7 +126,7 @@ def _(is_renewed, key, record, now):
     return is_renewed(key, record and evolve(record, limits=(key,)), now)
 
 
-@wrap("leak", "a claim that was not made keeps its slot", f"{SCHEDULER}.claimed")
+@wrap("leak", "a claim that was not made keeps its slot", f"{RESERVATIONS}.claimed")
 def _(claimed, scheduler, *rest):
     def end_none(key, count, now, refund):
         scheduler._grants.end(key, 0, now, refund)

@@ -9,7 +9,7 @@ from tests.simulation.faults.planting import Catalog, altered
 catalog = Catalog("progress")
 add, wrap = catalog.add, catalog.wrap
 
-SCHEDULER = "worker.scheduler.scheduler.Scheduler"
+RESERVATIONS = "worker.scheduler.choosing.reservations.Reservations"
 
 
 @wrap(
@@ -31,9 +31,12 @@ def _(close, grants, key, reason, until, now):
     close(grants, key, reason, until + 60, now + 60)
 
 
-@wrap("priority", "a freed slot counts only for its own batch", f"{SCHEDULER}.reserve")
-def _(reserve, scheduler, *rest, **options):
-    return reserve(altered(scheduler, "first", lambda _claims: scheduler.first()), *rest, **options)
+@wrap("priority", "a freed slot counts only for its own batch", f"{RESERVATIONS}.reserve")
+def _(reserve, reservations, *rest, **options):
+    def first(_ending_claims):
+        return reservations._order.first()
+
+    return reserve(altered(reservations, "_order.first", first), *rest, **options)
 
 
 @wrap(

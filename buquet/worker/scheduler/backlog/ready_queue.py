@@ -23,18 +23,8 @@ from buquet.worker.messages import Candidate
 from buquet.worker.scheduler.backlog.lanes import LATE, LaneKey
 from buquet.worker.scheduler.backlog.round_robin import RoundRobin
 from buquet.worker.scheduler.backlog.tiers import CONTENDED, OTHERS, OVERTAKEN, OWN, HeapItem
+from buquet.worker.scheduler.limits.rules import DEADLINE_RISK_MARGIN_SECONDS, OccupiedSeconds
 from buquet.worker.scheduler.roster import Roster
-
-DEADLINE_RISK_MARGIN_SECONDS = 10.0
-"""A task is at risk of missing its deadline if the time left is less than this margin plus twice
-its expected wait."""
-
-
-class OccupiedSeconds(NamedTuple):
-    """How long one task keeps others waiting: for the fleet's threads, and for its limit."""
-
-    pool: float
-    limit: float
 
 
 class Choice(NamedTuple):

@@ -182,6 +182,10 @@ class Grants:
             return MayStartVerdict(WaitReason.SHARED_RATE, start_at)
         return MayStartVerdict(WaitReason.SHARED_CONCURRENCY, slot_at)
 
+    def is_closed(self, key: str, now: float) -> bool:
+        """Return whether a limit key is known to have no room for a while."""
+        return self.verdict(key, now).is_long_wait
+
     def held(self) -> tuple[str, ...]:
         """Return the keys whose slots the next heartbeat renews."""
         return tuple(key for key, each in self._grants.items() if each.stored_slots is not None)

@@ -13,15 +13,12 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Collection, Mapping
+from typing import NamedTuple
 
 from buquet.core.model import Task
 from buquet.handlers.handler import Handler
 from buquet.worker.jobs import MAX_RESULT_WRITE_DELAY_SECONDS, PREFETCHED_WORK_SECONDS, Claim
 from buquet.worker.messages import Candidate, MayStartVerdict, WaitReason, is_paused
-from buquet.worker.scheduler.backlog.ready_queue import (
-    DEADLINE_RISK_MARGIN_SECONDS,
-    OccupiedSeconds,
-)
 from buquet.worker.scheduler.limits.grants import Grants
 from buquet.worker.scheduler.limits.usage import LocalLimit, Usage
 from buquet.worker.scheduler.roster import Roster
@@ -30,7 +27,18 @@ MAX_PREFETCH_PER_THREAD = 64
 """The most tasks that a worker prefetches per thread. If it crashes, they all wait for its
 lease."""
 
+DEADLINE_RISK_MARGIN_SECONDS = 10.0
+"""A task is at risk of missing its deadline if the time left is less than this margin plus twice
+its expected wait."""
+
 _UNLIMITED = MayStartVerdict(room=math.inf)
+
+
+class OccupiedSeconds(NamedTuple):
+    """How long one task keeps others waiting: for the fleet's threads, and for its limit."""
+
+    pool: float
+    limit: float
 
 
 class Rules:

@@ -1,0 +1,198 @@
+"""Decides which batch is next.
+
+The ready queue sorts the batches that it has. But a better batch may be missing from it for a
+moment, while that batch is read, written or listed again. A thread that took the queue's first
+batch just then might be lost to a lower priority for minutes.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Collection
+from functools import partial
+from itertools import chain
+
+from attrs import define, field
+
+from buquet.worker.jobs import Claim
+from buquet.worker.messages import (
+    Candidate,
+)
+from buquet.worker.scheduler.backlog.lanes import LATE, LaneKey
+from buquet.worker.scheduler.backlog.ready_queue import ReadyQueue
+from buquet.worker.scheduler.backlog.round_robin import RoundRobin
+from buquet.worker.scheduler.backlog.table import Table, TableRow
+from buquet.worker.scheduler.finding.scans import Scans
+from buquet.worker.scheduler.limits.rules import Rules
+from buquet.worker.scheduler.load import Load
+
+MAX_FULL_LIMIT_READS_IN_A_ROW = 50
+"""If this many batches of one kind are read in a row only to find that their shared limits have no
+room, other kinds of tasks go first for a while."""
+
+OTHER_KINDS_FIRST_SECONDS = 1.0
+"""How long other kinds of tasks go first, after many batches of one kind were read only to find
+that their shared limits have no room. Otherwise they would wait until a new worker has read every
+such limit."""
+
+LOWER_PRIORITY_WAIT_SECONDS = 1.0
+"""While a batch is being written, it is not in the ready queue. Batches of lower priority wait up
+to this long for it to return. Otherwise a thread that comes free just then would start a lower
+task, which may keep it for minutes."""
+
+
+@define(eq=False)
+class Order:
+    """The order of the ready queue, and the exceptions to it."""
+
+    _load: Load
+    _table: Table
+    _queue: ReadyQueue
+    _round_robin: RoundRobin
+    _rules: Rules
+    _scans: Scans
+    _closed_key_reads: Counter[str] = field(factory=Counter)
+    """By kind, how many reads in a row have found a shared limit without room."""
+    _yields_until: dict[str, float] = field(factory=dict)
+    """By kind, until when other kinds go first."""
+    _rows_being_written: dict[TableRow, float] = field(factory=dict)
+    """For each row, until when lower priorities wait for it."""
+
+    def first(self, ending_claims: Collection[Claim] = ()) -> Candidate | None:
+        """Return the first batch in order that may start; if there is none, a batch to expire."""
+        may_start = (
+            partial(self.may_start, ending_claims=ending_claims)
+            if ending_claims
+            else self.may_start
+        )
+        batch = self._queue.first(may_start)
+        if batch and self._yields_until and self._lets_other_kinds_go_first(batch):
+            other_batch = self._queue.first(
+                lambda rival: not self._lets_other_kinds_go_first(rival) and may_start(rival)
+            )
+            if other_batch:
+                return other_batch
+        batch = batch or self._queue.first_late()
+        return None if batch and self._awaits_higher_priority(batch.entry.priority) else batch
+
+    def may_start(self, candidate: Candidate, ending_claims: Collection[Claim] = ()) -> bool:
+        """Return whether a batch may start, beside those that other threads are reading."""
+        verdict = self._rules.verdict(
+            candidate.kind,
+            candidate.limit,
+            ending_claims=ending_claims,
+            batches_being_read=self._load.batches_being_read.values(),
+        )
+        return not verdict.reason
+
+    def _lets_other_kinds_go_first(self, batch_or_lane: Candidate | LaneKey) -> bool:
+        """Return whether a kind must let other kinds go first, since its limits had no room.
+
+        A new worker has to read each limit key once, and thousands must not hold up other tasks.
+        """
+        return self._load.now < self._yields_until.get(batch_or_lane.kind, 0)
+
+    def _awaits_higher_priority(self, priority: int) -> bool:
+        """Return whether a write or a refill is about to queue tasks of a higher priority."""
+        for row, until in self._rows_being_written.items():
+            candidate = row.candidate
+            if candidate.entry.priority <= priority or self._load.now >= until:
+                continue
+            if (
+                self._table.has(row)
+                and not self._rules.verdict(candidate.kind, candidate.limit).reason
+            ):
+                return True
+        for lane_key, lane in self._table.lanes.items():
+            is_low = lane.reads_until_refill <= 0 and lane.is_partial
+            is_higher = lane_key.priority > priority
+            if is_low and is_higher and self._is_refill_worth_waiting_for(lane_key):
+                return True
+        return False
+
+    def _is_refill_worth_waiting_for(self, lane: LaneKey) -> bool:
+        """Return whether the refill of a lane will soon bring tasks that may start."""
+        verdict = self._rules.verdict(
+            lane.kind, lane.limit, batches_being_read=self._load.batches_being_read.values()
+        )
+        is_held_back = lane.kind and (verdict.reason or self._lets_other_kinds_go_first(lane))
+        return not (is_held_back or self._scans.is_refill_stuck(self._load.now))
+
+    def next_wait_ends_at(self) -> float:
+        """Return when lower priorities next stop waiting for a write."""
+        wait_ends = self._rows_being_written.values()
+        return min((until for until in wait_ends if until > self._load.now), default=math.inf)
+
+    # --- the rivals of a batch in which tasks are about to be claimed
+
+    def is_outranked(self, priority: int, limit: str, ending_claims: Collection[Claim]) -> bool:
+        """Return whether a batch with a higher priority should get the thread or slot first.
+
+        That batch may not have been queued, or not under its limit key, when this read began.
+        """
+        if limit:
+            rival = self._queue.first(
+                lambda batch: batch.limit == limit and self.may_start(batch, ending_claims)
+            )
+            if rival and rival.entry.priority > priority:
+                return True
+        return self._awaits_higher_priority(priority)
+
+    def may_preempt(self, rival: Candidate, ending_claims: Collection[Claim]) -> bool:
+        """Return whether a rival may go before the batch whose results are being written.
+
+        A batch that is queued only to expire its tasks may not.
+        """
+        is_late = self._table.rows[rival.entry.key].lane is LATE
+        return not is_late and self.may_start(rival, ending_claims)
+
+    def is_reading_higher_priority(self, priority: int) -> bool:
+        """Return whether a thread is reading a batch of a higher priority."""
+        return any(
+            rival.entry.priority > priority for rival in self._load.batches_being_read.values()
+        )
+
+    def has_rival_with_small_batch(self, tenant: str, priority: int) -> bool:
+        """Return whether another tenant could start a batch that is too small to prefetch from.
+
+        It would get one task in each turn, while a large batch gets one for each thread.
+        """
+        batches = chain(
+            self._load.batches_being_read.values(),
+            self._queue.heads(),
+            self._round_robin.next_batches(),
+        )
+        return any(
+            batch.tenant != tenant
+            and batch.entry.priority == priority
+            and not self._rules.is_large(batch.tasks)
+            and not self._rules.verdict(batch.kind, batch.limit).reason
+            for batch in batches
+        )
+
+    # --- events
+
+    def make_lower_priorities_wait(self, key: str) -> None:
+        """Hold lower priorities back for a moment, or until a batch is queued again."""
+        waits = self._rows_being_written.items()
+        self._rows_being_written = {row: until for row, until in waits if self._load.now < until}
+        if row := self._table.rows.get(key):
+            self._rows_being_written[row] = self._load.now + LOWER_PRIORITY_WAIT_SECONDS
+
+    def wait_for_rivals_being_read(self, limit: str, priority: int) -> None:
+        """Hold a priority back for the higher ones that are being read under its limit key."""
+        # If it took the read to learn the limit key, the batch may have caught up with a rival.
+        for rival in self._load.batches_being_read.values():
+            if rival.limit == limit and rival.entry.priority > priority:
+                self.make_lower_priorities_wait(rival.entry.key)
+
+    def count_closed_key_read(self, kind: str) -> None:
+        """Count a read that found no room under a limit. After many, other kinds go first."""
+        self._closed_key_reads[kind] += 1
+        if self._closed_key_reads[kind] % MAX_FULL_LIMIT_READS_IN_A_ROW == 0:
+            self._yields_until[kind] = self._load.now + OTHER_KINDS_FIRST_SECONDS
+
+    def reset_closed_key_reads(self, kind: str) -> None:
+        """Reset the count of a kind's wasted reads, since one of its limit keys had room."""
+        self._closed_key_reads.pop(kind, None)

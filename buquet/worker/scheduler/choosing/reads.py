@@ -1,0 +1,148 @@
+"""Decides whether a thread reads the next batch, and tracks each read until it ends.
+
+A read takes a round trip. If it did not count as work on its way, each idle thread would read a
+batch of its own, although the first batch has tasks for them all.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from attrs import define
+
+from buquet.worker.messages import (
+    REREAD_PAUSE_SECONDS,
+    Candidate,
+    ScanKind,
+)
+from buquet.worker.scheduler.backlog.lanes import LATE, WAITING
+from buquet.worker.scheduler.backlog.ready_queue import ReadyQueue
+from buquet.worker.scheduler.backlog.round_robin import RoundRobin
+from buquet.worker.scheduler.backlog.table import Table
+from buquet.worker.scheduler.choosing.limit_requests import LimitRequests
+from buquet.worker.scheduler.choosing.old_task_quota import OldTaskQuota
+from buquet.worker.scheduler.choosing.order import Order
+from buquet.worker.scheduler.finding.pace import Pace
+from buquet.worker.scheduler.finding.scans import Scans
+from buquet.worker.scheduler.limits.rules import Rules
+from buquet.worker.scheduler.load import Load
+from buquet.worker.scheduler.roster import Roster
+
+MAX_BATCHES_PER_CLAIM = 100
+"""The most one-task batches that are claimed in one call, on a store with group commit (SQLite)."""
+
+
+@define(eq=False)
+class Reads:
+    """The reads of batches that a worker's threads make in order to claim tasks."""
+
+    _load: Load
+    _order: Order
+    _quota: OldTaskQuota
+    _limit_requests: LimitRequests
+    _table: Table
+    _queue: ReadyQueue
+    _round_robin: RoundRobin
+    _rules: Rules
+    _roster: Roster
+    _scans: Scans
+    _pace: Pace
+    _poll_max: float
+    _is_remote: bool
+    _expected_tasks: int = 0
+    """The tasks for other threads, in the batches that are being read."""
+
+    def next_read(self) -> Candidate | None:
+        """Return the next batch for a free thread to read; None if no more tasks are needed."""
+        batch = self._order.first()
+        if batch is None:
+            return None
+        needs_free_thread = batch.needs_free_thread or batch.limit
+        if needs_free_thread and self._load.has_tasks_to_start:
+            return None
+        may_be_taken = batch.is_unread and not (batch.limit or self._roster.owns(batch.entry))
+        if may_be_taken and len(self._load.batches_being_read) >= max(self._load.threads // 2, 2):
+            return None  # the claim hints that those reads bring may spare this one
+        # Threads that read beside each other on a local disk only wait for Python's lock.
+        reads_ahead = self._is_remote and not needs_free_thread
+        prefetch_count = self._rules.prefetch_count(batch.kind) if reads_ahead else 0
+        return batch if self._load.free_threads + prefetch_count > self._expected_tasks else None
+
+    def read_begun(self, candidate: Candidate) -> None:
+        """Record that a thread is reading the batch that `next_read` returned."""
+        choice = self._queue.note_chosen(candidate, self._order.may_start, self._load.now)
+        self._quota.count_starts(min(candidate.tasks, self._load.threads), choice)
+        self._quota.begin_read(candidate.entry.key, choice)
+        lane_key = self._table.take(candidate.entry.key)
+        self._load.batches_being_read[candidate.entry.key] = candidate
+        if candidate.tenant:  # or all free threads would read the batches of one tenant
+            self._round_robin.count_claims(candidate.tenant, candidate.kind, 1)
+        self._expected_tasks += candidate.tasks - 1
+        self._roster.is_needed = True
+        if candidate.limit and lane_key is not LATE:
+            self._limit_requests.track(candidate.limit)
+
+    def begin_similar_reads(self, first_batch: Candidate) -> list[Candidate]:
+        """Return more batches to claim together with one, and record that they are being read.
+
+        This applies only on a local store, to one-task batches of the same kind with short tasks.
+        """
+        batches: list[Candidate] = []
+        if self._is_remote or first_batch.tasks > 1 or self._rules.is_limited(first_batch.kind):
+            return batches
+        max_batches = min(self._rules.prefetch_count(first_batch.kind), MAX_BATCHES_PER_CLAIM) - 1
+        while len(batches) < max_batches:
+            batch = self._order.first()
+            if batch is None:
+                break
+            if batch.kind != first_batch.kind or batch.tasks > 1 or batch.needs_free_thread:
+                break
+            self.read_begun(batch)
+            batches.append(batch)
+        self._expected_tasks += len(batches)
+        return batches
+
+    def batch_seen(self, candidate: Candidate) -> None:
+        """Update the table after a batch was read or written.
+
+        A batch that is not due within `poll_max` is left out, and a later poll finds it again.
+        """
+        if candidate.entry.due > self._load.now + self._poll_max:
+            self._scans.ensure_poll_before(candidate.entry.due)
+            return
+        old_row = self._table.rows.get(candidate.entry.key)
+        is_in_use = old_row and candidate.tasks > 1
+        if candidate.loaded and not is_in_use and len(self._table.rows) >= 8 * self._load.threads:
+            candidate = candidate._replace(loaded=None)  # a backlog of batches takes much memory
+        row = self._table.offer(candidate, self._load.now)
+        was_just_read = old_row and old_row.is_being_read
+        if was_just_read and row and row.lane is WAITING:
+            self._order.count_closed_key_read(candidate.kind)
+
+    def reads_ended(
+        self, candidates: Sequence[Candidate], won_batches: Sequence[Candidate] = ()
+    ) -> bool:
+        """Record that a thread has read `candidates`, and has claimed tasks in `won_batches`.
+
+        Returns:
+            Whether a scan may be due sooner.
+        """
+        tasks_for_other_threads = sum(each.tasks for each in candidates) - 1  # the reader runs one
+        self._expected_tasks -= tasks_for_other_threads
+        for candidate in candidates:
+            key = candidate.entry.key
+            if self._load.batches_being_read.get(key) is candidate:
+                del self._load.batches_being_read[key]
+            self._quota.end_read(key)
+            row = self._table.rows.get(key)
+            if candidate.tenant:
+                self._round_robin.count_claims(candidate.tenant, candidate.kind, -1)
+            if row and row.candidate is candidate:
+                # The read has not updated its row, since another thread is writing the batch.
+                not_before = self._load.now + REREAD_PAUSE_SECONDS
+                self.batch_seen(candidate._replace(not_before=not_before, loaded=None))
+                self._order.make_lower_priorities_wait(key)
+        is_sooner = self._scans.due_at(ScanKind.REFILL) <= self._load.now
+        for candidate in won_batches:
+            is_sooner |= self._pace.note_claim(candidate)
+        return is_sooner

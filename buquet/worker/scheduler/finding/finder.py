@@ -1,0 +1,114 @@
+"""Passes the poll loop's listings on to the scans, the peeks and the tracked deadlines."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+
+from attrs import define
+
+from buquet.ledger.doorbell import DoorbellReading
+from buquet.ledger.reader import ListedEntry
+from buquet.store import Listed
+from buquet.worker.messages import (
+    PageRequest,
+    PageResult,
+    ScanKind,
+)
+from buquet.worker.scheduler.backlog.table import Table
+from buquet.worker.scheduler.finding.deadlines import Deadlines
+from buquet.worker.scheduler.finding.peeks import Peeks
+from buquet.worker.scheduler.finding.rings import Rings
+from buquet.worker.scheduler.finding.scans import Scans
+from buquet.worker.scheduler.limits.rules import Rules
+from buquet.worker.scheduler.load import Load
+
+
+@define(eq=False)
+class Finder:
+    """Finds the due batches and the late ones."""
+
+    _load: Load
+    _table: Table
+    _rules: Rules
+    _scans: Scans
+    _peeks: Peeks
+    _rings: Rings
+    _deadlines: Deadlines
+    _poll_max: float
+    _sweeps: bool
+    """Whether a thread outside the pool expires tasks on time."""
+
+    def doorbell_read(self, reading: DoorbellReading | None, at: float) -> None:
+        """Record the doorbell's reading at the time `at`; None if it is off or unreadable."""
+        self._rings.note_reading(reading, at, self._scans.polled_at)
+
+    def scan_begun(self, kind: ScanKind, *, whole: bool = False) -> PageRequest | None:
+        """Begin a scan, or resume a failed one, and return its next page.
+
+        With `whole`, a poll lists all due entries.
+        """
+        if kind is ScanKind.PEEK:
+            self._rings.note_peek()
+            return self._peeks.begin(
+                self._load.now, self._scans.polled_at, self._scans.first_page_keys
+            )
+        if kind is ScanKind.POLL or not self._scans.polled_at:
+            self._rings.note_poll()
+        self._scans.begin(kind, self._load.now, whole=whole)
+        return self._scans.next_page(kind)
+
+    def page_listed(
+        self, kind: ScanKind, page: Sequence[Listed], look_back_in: float = math.inf
+    ) -> PageResult:
+        """Add a page of listed keys to the table.
+
+        Also plan a scan of the whole index (a look-back) within `look_back_in` seconds.
+        """
+        self._scans.ensure_look_back_by(self._load.now + look_back_in)
+        if kind is ScanKind.PEEK:
+            listed_entries = self._peeks.merge(page, self._load.now)
+            next_page = self._peeks.next_page
+        else:
+            request = self._scans.next_page(kind) if self._sweeps else None
+            if request:
+                self._deadlines.remove_unlisted(request, page)
+            listed_entries = self._scans.merge(kind, page, self._load.now)
+            next_page = self._scans.next_page(kind)
+        for listed in listed_entries:
+            entry = listed.entry
+            if entry.expires is not None and entry.key not in self._table.dropped_until:
+                self._note_deadline(listed, entry.expires)
+        types = {
+            each.entry.task_type for each in listed_entries if each.entry.due <= self._load.now
+        }
+        return PageResult(
+            next_page=next_page,
+            unhandled_types=types - self._rules.handlers.keys(),
+            next_deadline_in=self._deadlines.next_expiry_at - self._load.now,
+        )
+
+    def _note_deadline(self, listed: ListedEntry, deadline: float) -> None:
+        if self._sweeps:
+            self._deadlines.add(listed, deadline)
+        elif deadline > self._load.now:  # a poll has to find the task late
+            self._scans.ensure_poll_before(deadline + self._poll_max)
+
+    def take_entries_to_expire(
+        self, next_deadlines: Mapping[str, float]
+    ) -> tuple[list[ListedEntry], float]:
+        """Return the batches to expire now, and the seconds until there may be more.
+
+        Args:
+            next_deadlines: for the batches of the last call that have been read, the next deadline
+                in each, by the key of its entry. The others come again.
+        """
+        for key, deadline in next_deadlines.items():
+            self._deadlines.set_next_deadline(key, deadline)
+        late_entries = self._deadlines.take_entries_to_expire(self._load.now)
+        return late_entries, self._deadlines.next_expiry_at - self._load.now
+
+    def entry_dropped(self, key: str) -> None:
+        """Forget an index entry that has become stale."""
+        self._table.drop(key, self._load.now)
+        self._deadlines.remove(key)

@@ -1,0 +1,28 @@
+"""Which entries stay in memory, and when the others are listed again."""
+
+from buquet.core.slots import LimitRecord
+from buquet.worker.messages import ScanKind
+from buquet.worker.scheduler.backlog import table
+from tests.worker.scheduler.driver import NOW, Driver
+
+
+def test_the_waiting_lane_is_refilled_when_an_entry_beyond_its_cut_may_start(
+    monkeypatch,
+):
+    monkeypatch.setattr(table, "MAX_CANDIDATES", 10)
+    driver = Driver()
+    for number in range(30):
+        driver.ask("hourly", str(number), LimitRecord(last_start=NOW - 599 - 10 * number))
+        driver.submit("hourly", f",l={number}")
+    driver.submit()
+    driver.scan()
+    assert (driver.order(), driver.scheduler.burst_status().must_go_on) == ([30], True)
+    driver.index.pop()
+
+    driver.at(2729)
+    assert driver.order() == [28, 29]
+    assert ScanKind.REFILL not in driver.scheduler.plan().scans
+    driver.at(2730)
+    assert ScanKind.REFILL in driver.scheduler.plan().scans
+    driver.scan(ScanKind.REFILL)
+    assert driver.order() == [27]
