@@ -6,19 +6,24 @@ import functools
 import inspect
 from collections.abc import Callable, Mapping
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from attrs import define, field
 
 from buquet.errors import ConfigurationError
 from buquet.values.function import signature_of
 
-if TYPE_CHECKING:
-    from buquet.handlers.handler import Handler
-
 Hook = Callable[..., object]
 
 Function = TypeVar("Function", bound=Callable[..., Any])
+
+
+class HandlerWithHooks(Protocol):
+    """The part of a handler that is needed to call the hooks of its tasks."""
+
+    @property
+    def hooks(self) -> TaskHooks:
+        """The hooks of the registry that has declared the handler."""
 
 
 @define(eq=False, kw_only=True)
@@ -35,7 +40,7 @@ class TaskHooks:
     error: list[Hook] = field(factory=list)
     expired: list[Hook] = field(factory=list)
     cancelled: list[Hook] = field(factory=list)
-    handlers: Mapping[str, Handler] = field(factory=dict)
+    handlers: Mapping[str, HandlerWithHooks] = field(factory=dict)
     """The worker's handlers, by task type. Empty for a registry."""
     worker: object = field(factory=object)
     """An object that identifies the worker that these hooks belong to. Copies of this `TaskHooks`
