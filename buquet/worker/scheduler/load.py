@@ -31,3 +31,21 @@ class Load:
     def has_tasks_to_start(self) -> bool:
         """Whether any task is claimed or being claimed, and has no thread yet."""
         return self.unstarted_tasks + self.reserved_tasks > 0
+
+    def update(self, now: float, idle_threads: int, unstarted_tasks: int) -> None:
+        """Set the time and the dispatcher's counts."""
+        self.now = now
+        self.idle_threads = idle_threads
+        self.unstarted_tasks = unstarted_tasks
+
+    def count_reserved(self, tasks: int) -> None:
+        """Count tasks while their claims are written. A negative count ends that."""
+        self.reserved_tasks += tasks
+
+    def begin_read(self, candidate: Candidate) -> None:
+        """Count a batch as being read."""
+        self.batches_being_read[candidate.entry.key] = candidate
+
+    def end_read(self, key: str) -> None:
+        """Stop counting a batch as being read."""
+        self.batches_being_read.pop(key, None)

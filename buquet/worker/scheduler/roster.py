@@ -119,7 +119,7 @@ class Roster:
     _watches: Collection[int] = range(WATCHES_PER_ROUND)
     """The watches of a round that this worker keeps, for any of its types."""
     read_at: float = 0.0
-    is_needed: bool = False
+    _is_needed: bool = False
     """Whether the list of workers has been used since `read_at`, for reading a batch or tracking a
     deadline. If so, it is refreshed sooner."""
     is_stale: bool = False
@@ -133,8 +133,16 @@ class Roster:
             return self.read_at + max(3 * uptime, 1)
         if self.is_stale:
             return self.read_at + poll_max
-        pause = ROSTER_REFRESH_SECONDS if self.is_needed else IDLE_ROSTER_REFRESH_SECONDS
+        pause = ROSTER_REFRESH_SECONDS if self._is_needed else IDLE_ROSTER_REFRESH_SECONDS
         return self.read_at + pause if self.read_at else math.inf
+
+    def note_use(self) -> None:
+        """Record that a decision relies on the list of workers, so that it is refreshed sooner."""
+        self._is_needed = True
+
+    def note_unknown_worker(self) -> None:
+        """Record that the list lacks a worker, so that it is read again soon."""
+        self.is_stale = True
 
     def reset_clock(self, now: float) -> None:
         """Restart the wait for the next read, after the store's clock was set back."""
@@ -148,7 +156,7 @@ class Roster:
         Return whether this worker's share of any task type has changed.
         """
         self.read_at = now
-        self.is_needed = False
+        self._is_needed = False
         self.is_stale = False
         if live_records is not None:
             self.records = {each.id: each for each in live_records if each.id != self._worker_id}

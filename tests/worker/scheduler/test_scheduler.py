@@ -118,3 +118,13 @@ def test_nothing_else_touches_its_state():
     part_methods = {f"{name}.{method}" for name in parts for method in public_methods(parts[name])}
     assert used - part_methods == public_methods(scheduler) | parts.keys()
     assert all(len(public_methods(part)) <= 15 for part in [scheduler, *parts.values()])
+
+
+def test_each_part_writes_only_its_own_fields():
+    targets = [
+        ast.unparse(node)
+        for node in nodes_in(OWN_FILES)
+        if isinstance(getattr(node, "ctx", None), ast.Store | ast.Del)
+    ]
+
+    assert [target for target in targets if re.match(r"self\.\w+\.", target)] == []

@@ -92,8 +92,6 @@ class Table:
         self.dropped_until: OrderedDict[str, float] = OrderedDict()
         self.limits_of_cut_entries: dict[str, str] = {}
         """The limit keys that only a read revealed, for entries cut from a lane, by entry key."""
-        self.waits_until = math.inf
-        """In a burst, the latest start under a rate that is worth the wait."""
         self._queue = queue
         self._round_robin = round_robin
         self._roster = roster
@@ -249,25 +247,28 @@ class Table:
         rows = self._rows_by_limit.get(limit, {})
         return sum(row.candidate.tasks for key, row in rows.items() if key in self._queue)
 
-    def burst_status(self, now: float) -> BurstStatus:
-        """Return which tasks are due, in memory or among those that did not fit into it."""
+    def burst_status(self, now: float, waits_until: float) -> BurstStatus:
+        """Return which tasks are due, in memory or among those that did not fit into it.
+
+        `waits_until` is the latest start under a rate that is worth the wait.
+        """
         batches = (row.candidate for row in self.rows.values() if row.candidate.tasks)
         due_batches = [each for each in batches if each.not_before <= now or each.waits_for]
-        put_off_batches = [each for each in due_batches if self._is_put_off(each, now)]
+        put_off_batches = [each for each in due_batches if self._is_put_off(each, now, waits_until)]
         cut_opening_times = (
             lane.refill_needed_at if lane_key is WAITING else self._opens_at(lane_key)
             for lane_key, lane in self.lanes.items()
             if lane.cut
         )
-        is_cut_worth_waiting_for = any(at <= self.waits_until for at in cut_opening_times)
+        is_cut_worth_waiting_for = any(at <= waits_until for at in cut_opening_times)
         return BurstStatus(
             must_go_on=len(put_off_batches) < len(due_batches) or is_cut_worth_waiting_for,
             put_off={each.entry.batch_id: each.tasks for each in put_off_batches},
         )
 
-    def _is_put_off(self, candidate: Candidate, now: float) -> bool:
+    def _is_put_off(self, candidate: Candidate, now: float, waits_until: float) -> bool:
         opens_at = candidate.not_before if candidate.waits_for else self._opens_at(candidate)
-        return self.waits_until < opens_at and now < candidate.deadline
+        return waits_until < opens_at and now < candidate.deadline
 
     def _opens_at(self, batch_or_lane: Candidate | LaneKey) -> float:
         """Return when a rate allows the next start; 0 if no rate is in the way."""

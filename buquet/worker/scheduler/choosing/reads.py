@@ -74,11 +74,11 @@ class Reads:
         self._quota.count_starts(min(candidate.tasks, self._load.threads), choice)
         self._quota.begin_read(candidate.entry.key, choice)
         lane_key = self._table.take(candidate.entry.key)
-        self._load.batches_being_read[candidate.entry.key] = candidate
+        self._load.begin_read(candidate)
         if candidate.tenant:  # or all free threads would read the batches of one tenant
             self._round_robin.count_claims(candidate.tenant, candidate.kind, 1)
         self._expected_tasks += candidate.tasks - 1
-        self._roster.is_needed = True
+        self._roster.note_use()
         if candidate.limit and lane_key is not LATE:
             self._limit_requests.track(candidate.limit)
 
@@ -132,7 +132,7 @@ class Reads:
         for candidate in candidates:
             key = candidate.entry.key
             if self._load.batches_being_read.get(key) is candidate:
-                del self._load.batches_being_read[key]
+                self._load.end_read(key)
             self._quota.end_read(key)
             row = self._table.rows.get(key)
             if candidate.tenant:

@@ -61,7 +61,7 @@ class Reservations:
             ending_claims: the claims that the same write ends.
             at: the time that the claims will carry.
         """
-        self._load.batches_being_read.pop(key, None)
+        self._load.end_read(key)
         is_old = self._quota.begin_claim(key)
         if limit:
             self._order.wait_for_rivals_being_read(limit, tasks[0].priority)
@@ -101,7 +101,7 @@ class Reservations:
         self._rules.count_against_local_limit(kind, len(chosen_tasks))
         if must_run_alone(chosen_tasks[0]):
             self._rules.run_alone(chosen_tasks[0])
-        self._load.reserved_tasks += len(chosen_tasks)
+        self._load.count_reserved(len(chosen_tasks))
         starts = self._grants.take(limit, len(chosen_tasks), at or self._load.now) if limit else ()
         is_limited = bool(limit) or self._rules.is_limited(kind)
         lapses = self._grants.lease_lapse_count
@@ -164,7 +164,7 @@ class Reservations:
         task = reservation.tasks[0]
         limit = reservation.limit
         unused_count = len(reservation.tasks) - count
-        self._load.reserved_tasks -= len(reservation.tasks)
+        self._load.count_reserved(-len(reservation.tasks))
         if reservation.is_old:
             self._quota.count_old_reservation(-len(reservation.tasks))
         else:

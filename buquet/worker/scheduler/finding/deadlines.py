@@ -62,7 +62,7 @@ class Deadlines:
         read_at = deadline - READ_BEFORE_DEADLINE_SECONDS
         self._entries[listed.entry.key] = _TrackedEntry(listed, read_at)
         self.next_expiry_at = min(self.next_expiry_at, read_at)
-        self._roster.is_needed = True
+        self._roster.note_use()
         if len(self._entries) > 2 * MAX_TRACKED_ENTRIES:
             self._forget_distant_deadlines()
 

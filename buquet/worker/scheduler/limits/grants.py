@@ -342,7 +342,7 @@ class Grants:
         if is_overdue and holder and grant.stored_slots is None:
             holder_record = self._roster.records.get(holder)
             if holder_record is None:
-                self._roster.is_stale = True
+                self._roster.note_unknown_worker()
             elif request.kind.partition(" ")[0] not in holder_record.task_types:
                 return self._write(grant, record, 0, now)
         return None

@@ -197,11 +197,18 @@ class Rules:
 
     # --- events
 
-    def set_time(self, now: float, monotonic: float, *, may_claim: bool) -> None:
-        """Set the time, and whether the worker's lease and state allow claims."""
+    def update(
+        self, now: float, monotonic: float, claims: Collection[Claim], *, may_claim: bool
+    ) -> None:
+        """Set the time, the worker's claims, and whether its lease and state allow more."""
         self._now = now
         self._monotonic = monotonic
+        self.claims = claims
         self._may_claim = may_claim
+
+    def set_pauses(self, paused_names: Collection[str]) -> None:
+        """Set the paused types, functions and queues."""
+        self.paused_names = frozenset(paused_names)
 
     def measure_running_tasks(self) -> None:
         """Note how long the running tasks have taken, since durations lag behind long tasks."""
