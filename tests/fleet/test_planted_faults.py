@@ -170,7 +170,7 @@ FAULTS = [
     ),
     noticed(
         "brief old tasks never catch up",
-        f"{QUOTA}.OldTaskQuota.room_for_old",
+        f"{QUOTA}.OldTaskQuota._thread_quota",
         with_altered("_owes_time", False),
         test_urgent.test_old_tasks_keep_a_quarter_of_the_threads,
         batch=50,
@@ -457,13 +457,13 @@ FAULTS = [
     ),
     noticed(
         "a batch that has lost a race is passed",
-        f"{RESERVATIONS}.claimed",
+        f"{RESERVATIONS}.settle",
         with_altered("_order.make_lower_priorities_wait", skip),
         test_scheduler_order.test_a_lower_priority_waits_a_moment_for_a_claim_that_has_lost_a_race,
     ),
     noticed(
         "a batch that another thread is writing is passed",
-        f"{READS}.reads_ended",
+        f"{READS}.end",
         with_altered("_order.make_lower_priorities_wait", skip),
         test_scheduler_order.test_a_lower_priority_waits_for_a_batch_that_another_thread_is_writing,
     ),

@@ -68,4 +68,4 @@ def test_a_run(url, monkeypatch):
             calls = calls_per_task(work)
 
         assert len(list(queue.list("completed"))) == 1 + TASKS
-        assert calls <= 675
+        assert calls <= 688

@@ -714,7 +714,7 @@ def test_a_claim_that_fails_keeps_no_result_of_its_batch_back(world: World) -> N
         if input == "first":
             candidate = run.dispatcher._scheduler.order.first()
             store.fail_before(len(store.calls) + 1, StoreUnavailable("No route."))
-            run.dispatcher._scheduler.reads.read_begun(candidate)
+            run.dispatcher._scheduler.reads.begin(candidate)
             run.pool.do(candidate)
         return input
 

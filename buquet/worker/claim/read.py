@@ -35,12 +35,12 @@ def read_and_claim(context: ClaimContext, first: Candidate) -> None:
     won: Sequence[Candidate] = ()
     try:
         with dispatcher.scheduling() as scheduler:
-            candidates += scheduler.reads.begin_similar_reads(first)
+            candidates += scheduler.reads.begin_similar(first)
             is_alone = not scheduler.has_peers()
         won = _claim_tasks(context, _read_claimable_batches(context, candidates, is_alone=is_alone))
     finally:
         with dispatcher.scheduling() as scheduler:
-            if scheduler.reads.reads_ended(candidates, won):
+            if scheduler.reads.end(candidates, won):
                 dispatcher.timer.wake()
 
 

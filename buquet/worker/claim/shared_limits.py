@@ -45,7 +45,7 @@ class SharedLimits:
             StoreError: if the limit can't be read or written, unless the request only gives back.
         """
         with self._dispatcher.scheduling() as scheduler:
-            if not scheduler.limit_requests.begin_limit_request(request):
+            if not scheduler.limit_requests.begin(request):
                 return False
             now = self._ledger.store.clock.monotonic()
             self._cache = {key: each for key, each in self._cache.items() if now < each.fresh_until}
@@ -69,7 +69,7 @@ class SharedLimits:
             logger.warning("Could not give back unused slots of a limit: %s", error)
         finally:
             with self._dispatcher.scheduling() as scheduler:
-                scheduler.limit_requests.limit_request_ended(request, written, pause)
+                scheduler.limit_requests.end(request, written, pause)
             self._dispatcher.timer.wake()
         return True
 
@@ -99,7 +99,8 @@ class SharedLimits:
             if is_short:
                 record = ledger.limits.without_expired_holders(key, record, ledger.now())
         with self._dispatcher.scheduling() as scheduler:
-            write = scheduler.limit_requests.limit_read(request, record, ledger.rng.random())
+            write = scheduler.limit_requests.decide_write(request, record, ledger.rng.random())
+            scheduler.limit_requests.postpone_batches_if_closed(key)
             if write is None:
                 if not (request.tasks or scheduler.verdict(request.kind, key).is_long_wait):
                     fresh_until = ledger.store.clock.monotonic() + LIMIT_RECORD_CACHE_SECONDS

@@ -329,9 +329,10 @@ def _dispatch_claims(context: ClaimContext, drafts: Sequence[_Draft]) -> None:
     reserving = [draft for draft in drafts if draft.reserved.tasks]
     with dispatcher.scheduling() as scheduler:
         for draft in reserving:
-            has_slots = scheduler.reservations.claimed(draft.reserved, len(draft.claims))
+            scheduler.reservations.settle(draft.reserved, len(draft.claims))
+            has_lost_slots = scheduler.reservations.has_lost_slots(draft.reserved)
             for claim in draft.claims:
-                claim.is_lost |= not has_slots
+                claim.is_lost |= has_lost_slots
         is_open = dispatcher.end_claiming([claim for each in reserving for claim in each.claims])
     if any(draft.reserved.is_limited for draft in reserving):
         dispatcher.timer.wake()

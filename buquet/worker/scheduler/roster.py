@@ -81,6 +81,9 @@ class FleetPosition:
         return min(idle_turn_at, busy_turn_at)
 
 
+_ALONE = FleetPosition()
+
+
 def _next_periodic_time(moment: float, period: float, phase: float) -> float:
     return ((moment + 0.001 - phase) // period + 1) * period + phase
 
@@ -214,5 +217,5 @@ class Roster:
         For a type that it does not serve, use the served type that has the fewest workers.
         """
         return self._position_by_type.get(task_type) or min(
-            self._position_by_type.values(), default=FleetPosition()
+            self._position_by_type.values(), default=_ALONE
         )

@@ -61,10 +61,12 @@ def _(without_expired_holders, limits, key, record, now):
     return evolve(record, holders=tuple(each for each in record.holders if each.worker_id in kept))
 
 
-@wrap("concurrency", "a claim starts on a slot from before a lapse", f"{RESERVATIONS}.claimed")
-def _(claimed, *arguments):
-    claimed(*arguments)
-    return True
+add(
+    "concurrency",
+    "a claim starts on a slot from before a lapse",
+    f"{RESERVATIONS}.has_lost_slots",
+    returns(False),
+)
 
 
 @wrap("concurrency", "slots in use are given back", f"{GRANTS}._give_back")
@@ -126,12 +128,12 @@ def _(is_renewed, key, record, now):
     return is_renewed(key, record and evolve(record, limits=(key,)), now)
 
 
-@wrap("leak", "a claim that was not made keeps its slot", f"{RESERVATIONS}.claimed")
-def _(claimed, scheduler, *rest):
+@wrap("leak", "a claim that was not made keeps its slot", f"{RESERVATIONS}._settle_shared_limit")
+def _(settle, reservations, *rest):
     def end_none(key, count, now, refund):
-        scheduler._grants.end(key, 0, now, refund)
+        reservations._grants.end(key, 0, now, refund)
 
-    return claimed(altered(scheduler, "_grants.end", end_none), *rest)
+    return settle(altered(reservations, "_grants.end", end_none), *rest)
 
 
 add(

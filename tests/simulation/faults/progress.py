@@ -31,12 +31,12 @@ def _(close, grants, key, reason, until, now):
     close(grants, key, reason, until + 60, now + 60)
 
 
-@wrap("priority", "a freed slot counts only for its own batch", f"{RESERVATIONS}.reserve")
-def _(reserve, reservations, *rest, **options):
+@wrap("priority", "a freed slot counts only for its own batch", f"{RESERVATIONS}._select")
+def _(select, reservations, *rest, **options):
     def first(_ending_claims):
         return reservations._order.first()
 
-    return reserve(altered(reservations, "_order.first", first), *rest, **options)
+    return select(altered(reservations, "_order.first", first), *rest, **options)
 
 
 @wrap(

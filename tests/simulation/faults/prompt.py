@@ -123,7 +123,7 @@ add(
     -0.2,
 )
 add("crowded", "old tasks get every fourth start", f"{QUOTA}.shares_threads", returns(False))
-add("starved", "old tasks keep no thread", f"{QUOTA}.room_for_old", returns(0))
+add("starved", "old tasks keep no thread", f"{QUOTA}.claimable_old_tasks", returns(0))
 
 # --- expiry
 

@@ -80,17 +80,18 @@ class Driver:
         self.scheduler.scan_ended(kind)
 
     def ask(self, kind, key, record):
+        requests = self.scheduler.limit_requests
         request = LimitRequest(key, OPTIONS[kind]["limit"], kind, tasks=1)
-        assert self.scheduler.limit_requests.begin_limit_request(request)
-        self.scheduler.limit_requests.limit_request_ended(
-            request, self.scheduler.limit_requests.limit_read(request, record, 0)
-        )
+        assert requests.begin(request)
+        write = requests.decide_write(request, record, 0)
+        requests.postpone_batches_if_closed(key)
+        requests.end(request, write)
 
     def claim(self, kind, key="", *, wins=1):
         if key:
             self.ask(kind, key, LimitRecord())
         reserved = self.scheduler.reservations.reserve("", [task(kind)], key, is_next=True)
-        self.scheduler.reservations.claimed(reserved, wins)
+        self.scheduler.reservations.settle(reserved, wins)
         self.claims.append(Claim(reserved.tasks[0], 0, limit=key))
 
     def lose(self, kind, key=""):
@@ -104,7 +105,7 @@ class Driver:
         found = []
         while first := self.scheduler.order.first():
             found.append(first.entry.micros)
-            self.scheduler.reads.read_begun(first)
+            self.scheduler.reads.begin(first)
             self.scheduler.finder.entry_dropped(first.entry.key)
-            self.scheduler.reads.reads_ended([first])
+            self.scheduler.reads.end([first])
         return found

@@ -86,7 +86,7 @@ def test_queries_change_nothing():
     scheduler = driver.scheduler
     before = pickle.dumps(scheduler)
 
-    scheduler.order.first(driver.claims), scheduler.reads.next_read(), scheduler.plan()
+    scheduler.order.first(driver.claims), scheduler.reads.next_batch(), scheduler.plan()
     scheduler.burst_status()
     scheduler.verdict("locked", "new"), scheduler.status(), scheduler.claim_hints()
 
@@ -127,4 +127,4 @@ def test_each_part_writes_only_its_own_fields():
         if isinstance(getattr(node, "ctx", None), ast.Store | ast.Del)
     ]
 
-    assert [target for target in targets if re.match(r"self\.\w+\.", target)] == []
+    assert [target for target in targets if re.match(r"self\.\w+\.\w+($|[.\[])", target)] == []

@@ -49,8 +49,6 @@ class Lane:
     first_position: EntrySortKey | None = None
     last_position: EntrySortKey | None = None
     """The index position of the lane's last due candidate, when the table was last arranged."""
-    cut: EntrySortKey | None = None
-    """The position from which the lane's entries may be missing from memory."""
     tasks: int = 0
     """About how many tasks the lane has, including those whose entries did not fit in memory."""
     reads_until_refill: float = math.inf
@@ -67,6 +65,11 @@ class Lane:
     """How many rows a tenant was left with when the lane was last cut."""
     reads_by_tenant_until_refill: dict[str, int] = field(factory=dict)
 
+    @property
+    def cut(self) -> EntrySortKey | None:
+        """The position from which the lane's entries may be missing from memory."""
+        return min(self.cuts.values(), default=None)
+
     def hides(self, candidate: Candidate) -> bool:
         """Return whether a candidate lies beyond a cut."""
         cuts = (self.cuts.get(candidate.tenant), self.cuts.get(ALL_TENANTS))
@@ -74,16 +77,14 @@ class Lane:
 
     def add_cut(self, tenant: str, position: EntrySortKey, *, max_cuts: int) -> None:
         """Record that a tenant's entries may be missing from a position on."""
-        self.cut = min(self.cut or position, position)
         self.cuts[tenant] = min(self.cuts.get(tenant, position), position)
         if len(self.cuts) > max_cuts:  # or a worker that reads nothing would collect them
-            self.cuts = {ALL_TENANTS: self.cut}
+            self.cuts = {ALL_TENANTS: min(self.cuts.values())}
 
     def begin_refill(self) -> None:
         """Remove the cuts, so that a scan can add the entries beyond them."""
         self._refilled_tenants = tuple(self.cuts)
         self.cuts = {}
-        self.cut = None
         self.refill_needed_at = math.inf
         self.is_refilling = True
 
@@ -95,16 +96,18 @@ class Lane:
         is_full = self.cuts and all(tenant in self.cuts for tenant in self._refilled_tenants)
         return max(self.cuts.values()) if is_full else None
 
-    def count_read_of(self, tenant: str) -> None:
-        """Make a refill due if one tenant is running low, though the lane as a whole is not."""
-        self.reads_by_tenant_until_refill[tenant] -= 1
-        if self.reads_by_tenant_until_refill[tenant] <= 0:
-            self.reads_until_refill = 0
+    def count_read(self, tenant: str) -> None:
+        """Bring the refill one read nearer. It is due once the lane or a cut tenant runs low."""
+        self.reads_until_refill -= 1
+        if tenant in self.reads_by_tenant_until_refill:
+            self.reads_by_tenant_until_refill[tenant] -= 1
+            if self.reads_by_tenant_until_refill[tenant] <= 0:
+                self.reads_until_refill = 0
 
     @property
     def is_partial(self) -> bool:
         """Whether some of the lane's entries may be missing from memory."""
-        return self.cut is not None or self.is_refilling
+        return bool(self.cuts) or self.is_refilling
 
     @property
     def refill_at(self) -> float:

@@ -30,13 +30,13 @@ from buquet.worker.scheduler.roster import Roster
 class Choice(NamedTuple):
     """How the batch that goes next compares with the oldest batch that may start."""
 
-    has_jumped: bool
+    batch: Candidate
+    has_jumped: bool = False
     """Whether it goes before the oldest batch, since its deadline is at risk."""
-    is_old: bool
+    is_old: bool = True
     """Whether its tasks count toward the threads that old tasks keep."""
-
-
-_IN_ORDER = Choice(has_jumped=False, is_old=True)
+    is_front_of_share: bool = False
+    """Whether it is the oldest batch, and in this worker's share."""
 
 
 _Heaps = dict[LaneKey, list[HeapItem]]
@@ -264,21 +264,23 @@ class ReadyQueue:
     def _is_outdated(self, item: HeapItem) -> bool:
         return self._push_ids.get(item.candidate.entry.key) != item.push_id
 
-    def note_chosen(self, candidate: Candidate, may_start: MayStart, now: float) -> Choice:
-        """Record that a candidate goes next, and return how it compares with the oldest."""
+    def compare_with_oldest(self, candidate: Candidate, may_start: MayStart, now: float) -> Choice:
+        """Return how the candidate that goes next compares with the oldest."""
         oldest_item = _first_startable(self._heaps_by_age, may_start)
         if self._round_robin.heaps:
             oldest_item = self._round_robin.first(may_start, oldest_item)
         if oldest_item is None:
-            return _IN_ORDER
+            return Choice(candidate)
         if oldest_item.candidate is candidate:
-            if oldest_item.rank == OWN:
-                self._reached_due_times[0][candidate.entry.priority, candidate.tenant] = (
-                    candidate.due
-                )
-            return _IN_ORDER
+            return Choice(candidate, is_front_of_share=oldest_item.rank == OWN)
         is_old = _is_same_backlog(candidate, oldest_item.candidate, now)
-        return Choice(has_jumped=True, is_old=is_old)
+        return Choice(candidate, has_jumped=True, is_old=is_old)
+
+    def note_choice(self, choice: Choice) -> None:
+        """Record how far this worker has come in its share."""
+        if choice.is_front_of_share:
+            batch = choice.batch
+            self._reached_due_times[0][batch.entry.priority, batch.tenant] = batch.due
 
     def note_listing(self) -> None:
         """Record that the oldest entries have been listed again.

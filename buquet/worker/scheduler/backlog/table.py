@@ -121,7 +121,7 @@ class Table:
             return None
         # Most lanes of a limit key last for one read, so they get a record only when arranged.
         lane = self.lanes.get(row.lane) if row.lane.limit else self.lanes[row.lane]
-        is_cut_off = lane and lane.cut and lane.hides(row.candidate)
+        is_cut_off = lane and lane.cuts and lane.hides(row.candidate)
         if was_known or not is_cut_off or row.lane is WAITING:
             self.rows[entry.key] = row
             if candidate.limit:
@@ -178,17 +178,18 @@ class Table:
         elif row.ready_at < math.inf:
             heappush(self._alarms, _Alarm(row.ready_at, row.candidate.entry.key))
 
-    def take(self, key: str) -> LaneKey:
-        """Take a candidate out of the ready queue while its batch is read. Return its lane."""
+    def begin_read(self, key: str) -> None:
+        """Keep a candidate out of the ready queue while its batch is read."""
         row = self.rows[key]
         row.is_being_read = True
         row.ready_at = math.inf
         self._queue.remove(row.candidate, row.lane)
         if lane := self.lanes.get(row.lane):
-            lane.reads_until_refill -= 1
-            if row.candidate.tenant in lane.reads_by_tenant_until_refill:
-                lane.count_read_of(row.candidate.tenant)
-        return row.lane
+            lane.count_read(row.candidate.tenant)
+
+    def is_late(self, key: str) -> bool:
+        """Return whether a candidate is kept only to expire its tasks."""
+        return self.rows[key].lane is LATE
 
     def has(self, row: TableRow) -> bool:
         """Return whether a row is still in the table, and has not been replaced."""
@@ -227,7 +228,7 @@ class Table:
             new_row = self.offer(row.candidate, now)
             has_moved = new_row and new_row.lane != row.lane
             lane = self.lanes.get(row.lane)
-            if has_moved and lane and lane.cut:
+            if has_moved and lane and lane.cuts:
                 lane.reads_until_refill -= 1
 
     @property
@@ -258,7 +259,7 @@ class Table:
         cut_opening_times = (
             lane.refill_needed_at if lane_key is WAITING else self._opens_at(lane_key)
             for lane_key, lane in self.lanes.items()
-            if lane.cut
+            if lane.cuts
         )
         is_cut_worth_waiting_for = any(at <= waits_until for at in cut_opening_times)
         return BurstStatus(
@@ -302,7 +303,7 @@ class Table:
         for lane_key, lane in tuple(self.lanes.items()):
             candidates = [row.candidate for row in due_rows.get(lane_key, ())]
             self._plan_refill(lane_key, candidates)
-            if candidates and lane.cut and lane_key is not WAITING:
+            if candidates and lane.cuts and lane_key is not WAITING:
                 candidates = lane.with_hidden_tasks(candidates)
             if lane_key is not LATE:
                 backlog += candidates
@@ -427,7 +428,7 @@ class Table:
         """
         lane_keys = [lane_key for lane_key, lane in self.lanes.items() if lane.refill_at <= now]
         if any(lane_key.limit for lane_key in lane_keys):
-            lane_keys += [key for key, lane in self.lanes.items() if key.limit and lane.cut]
+            lane_keys += [key for key, lane in self.lanes.items() if key.limit and lane.cuts]
         lane_keys = list(dict.fromkeys(lane_keys))
         end: EntrySortKey = (now, "z")
         since = end
@@ -437,7 +438,7 @@ class Table:
             # Only peers change what is kept.
             front = lane.first_position if self._roster.peers else None
             since = min(since, lane.cut or end, front or end)
-            until = max(until, end if lane.cut else lane.last_position or end)
+            until = max(until, end if lane.cuts else lane.last_position or end)
             lane.begin_refill()
         return lane_keys, since, until
 
@@ -504,7 +505,7 @@ class Table:
         queued_counts = Counter(row.lane for key, row in self.rows.items() if key in self._queue)
         for lane_key in lane_keys:
             lane = self.lanes.get(lane_key)
-            if lane and lane.cut and lane_key is not WAITING:
+            if lane and lane.cuts and lane_key is not WAITING:
                 lane.reads_until_refill = min(lane.reads_until_refill, queued_counts[lane_key])
 
 

@@ -30,12 +30,14 @@ class LimitRequests:
     _grants: Grants
     _usage: Usage
 
-    def begin_limit_request(self, request: LimitRequest) -> bool:
-        """Return whether to read a limit. Its key is then busy until `limit_request_ended`."""
+    def begin(self, request: LimitRequest) -> bool:
+        """Return whether to read a limit. Its key is then busy until `end`."""
         if request.limit and self._rules.verdict(request.kind, request.key).is_long_wait:
             return False
         self.track(request.key)
-        return self._grants.begin(request, self._load.now)
+        if request.limit is None:
+            return self._grants.begin_release(request.key)
+        return self._grants.begin_acquire(request.key, request.limit, self._load.now)
 
     def is_short_of_slots(self, request: LimitRequest, record: LimitRecord) -> bool:
         """Return whether a limit has fewer free slots than this worker needs.
@@ -47,18 +49,19 @@ class LimitRequests:
         startable_tasks = self._demand_under_limit(request).startable_tasks
         return self._grants.is_short_of_slots(request.key, record, startable_tasks)
 
-    def limit_read(
+    def decide_write(
         self, request: LimitRequest, record: LimitRecord, chance: float
     ) -> LimitWrite | None:
         """Return the write to make after reading a limit, if any. `chance` is a random fraction."""
-        write = self._grants.decide(
-            request, record, self._demand_under_limit(request), chance, self._load.now
-        )
-        if self._grants.is_closed(request.key, self._load.now):
-            self._table.reclassify(request.key, self._load.now)
-        return write
+        demand = self._demand_under_limit(request)
+        return self._grants.decide(request, record, demand, chance, self._load.now)
 
-    def limit_request_ended(
+    def postpone_batches_if_closed(self, key: str) -> None:
+        """Move a limit key's batches to the waiting lane, if it has no room for a while."""
+        if self._grants.is_closed(key, self._load.now):
+            self._table.reclassify(key, self._load.now)
+
+    def end(
         self, request: LimitRequest, write: LimitWrite | None = None, pause: float = 0.0
     ) -> None:
         """End a limit request: record its write, or the pause that follows a failure."""

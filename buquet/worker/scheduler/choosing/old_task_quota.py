@@ -59,7 +59,7 @@ class OldTaskQuota:
         use = self._thread_use(oldest_batch.kind, oldest_batch.entry.priority)
         if use.shared_threads <= 1 and not owes_start:
             return True  # owed time would take all that urgent tasks have
-        return self.room_for_old(oldest_batch.kind, oldest_batch.entry.priority) <= 0
+        return self.claimable_old_tasks(oldest_batch.kind, oldest_batch.entry.priority) <= 0
 
     @property
     def _owes_time(self) -> bool:
@@ -77,15 +77,20 @@ class OldTaskQuota:
         local_limit = self._rules.local_limit(kind)
         return local_limit is None or local_limit is not self._rules.local_limit(urgent_batch.kind)
 
-    def room_for_old(self, kind: str, priority: int) -> int:
-        """Return how many more old tasks of a kind fit into their quarter of the threads."""
+    def claimable_old_tasks(self, kind: str, priority: int) -> int:
+        """Return how many more old tasks of a kind fit into their threads, with prefetch."""
         use = self._thread_use(kind, priority)
-        quota = math.ceil(use.shared_threads / (URGENT_PER_OLD + 1))
+        unused_threads = self._thread_quota(kind, use.shared_threads) - use.running_old_tasks
+        tasks_per_thread = 1 + self._rules.prefetch_count(kind) // self._threads
+        return unused_threads * tasks_per_thread - use.unstarted_old_tasks
+
+    def _thread_quota(self, kind: str, shared_threads: int) -> int:
+        """Return how many of the shared threads the old tasks of a kind may have."""
+        quarter = math.ceil(shared_threads / (URGENT_PER_OLD + 1))
         if self._owes_time and self._rules.is_brief(kind):
             # They make up for the threads that prefetched urgent tasks have taken.
-            quota = max(quota, use.shared_threads // 2)
-        tasks_per_thread = 1 + self._rules.prefetch_count(kind) // self._threads
-        return (quota - use.running_old_tasks) * tasks_per_thread - use.unstarted_old_tasks
+            return max(quarter, shared_threads // 2)
+        return quarter
 
     def _thread_use(self, kind: str, priority: int) -> _ThreadUse:
         use = _ThreadUse(self._threads)

@@ -19,7 +19,7 @@ from buquet.worker.jobs import Claim
 from buquet.worker.messages import (
     Candidate,
 )
-from buquet.worker.scheduler.backlog.lanes import LATE, LaneKey
+from buquet.worker.scheduler.backlog.lanes import LaneKey
 from buquet.worker.scheduler.backlog.ready_queue import ReadyQueue
 from buquet.worker.scheduler.backlog.round_robin import RoundRobin
 from buquet.worker.scheduler.backlog.table import Table, TableRow
@@ -139,13 +139,14 @@ class Order:
                 return True
         return self._awaits_higher_priority(priority)
 
-    def may_preempt(self, rival: Candidate, ending_claims: Collection[Claim]) -> bool:
-        """Return whether a rival may go before the batch whose results are being written.
+    def preempts(self, rival: Candidate, key: str, ending_claims: Collection[Claim]) -> bool:
+        """Return whether a rival goes before the batch at `key`, whose results are being written.
 
-        A batch that is queued only to expire its tasks may not.
+        A batch that is queued only to expire its tasks does not.
         """
-        is_late = self._table.rows[rival.entry.key].lane is LATE
-        return not is_late and self.may_start(rival, ending_claims)
+        if rival.entry.key == key or self._table.is_late(rival.entry.key):
+            return False
+        return self.may_start(rival, ending_claims)
 
     def is_reading_higher_priority(self, priority: int) -> bool:
         """Return whether a thread is reading a batch of a higher priority."""

@@ -15,7 +15,7 @@ from buquet.worker.messages import (
     Candidate,
     ScanKind,
 )
-from buquet.worker.scheduler.backlog.lanes import LATE, WAITING
+from buquet.worker.scheduler.backlog.lanes import WAITING
 from buquet.worker.scheduler.backlog.ready_queue import ReadyQueue
 from buquet.worker.scheduler.backlog.round_robin import RoundRobin
 from buquet.worker.scheduler.backlog.table import Table
@@ -52,7 +52,7 @@ class Reads:
     _expected_tasks: int = 0
     """The tasks for other threads, in the batches that are being read."""
 
-    def next_read(self) -> Candidate | None:
+    def next_batch(self) -> Candidate | None:
         """Return the next batch for a free thread to read; None if no more tasks are needed."""
         batch = self._order.first()
         if batch is None:
@@ -68,21 +68,27 @@ class Reads:
         prefetch_count = self._rules.prefetch_count(batch.kind) if reads_ahead else 0
         return batch if self._load.free_threads + prefetch_count > self._expected_tasks else None
 
-    def read_begun(self, candidate: Candidate) -> None:
-        """Record that a thread is reading the batch that `next_read` returned."""
-        choice = self._queue.note_chosen(candidate, self._order.may_start, self._load.now)
-        self._quota.count_starts(min(candidate.tasks, self._load.threads), choice)
-        self._quota.begin_read(candidate.entry.key, choice)
-        lane_key = self._table.take(candidate.entry.key)
+    def begin(self, candidate: Candidate) -> None:
+        """Record that a thread is reading the batch that `next_batch` returned."""
+        key = candidate.entry.key
+        self._count_choice(candidate)  # first, since it compares the batch within the ready queue
+        self._table.begin_read(key)
         self._load.begin_read(candidate)
+        self._expected_tasks += candidate.tasks - 1  # the reader runs one
         if candidate.tenant:  # or all free threads would read the batches of one tenant
             self._round_robin.count_claims(candidate.tenant, candidate.kind, 1)
-        self._expected_tasks += candidate.tasks - 1
-        self._roster.note_use()
-        if candidate.limit and lane_key is not LATE:
+        if candidate.limit and not self._table.is_late(key):
             self._limit_requests.track(candidate.limit)
 
-    def begin_similar_reads(self, first_batch: Candidate) -> list[Candidate]:
+    def _count_choice(self, candidate: Candidate) -> None:
+        """Count the choice of a batch toward this worker's share, and the quota of old tasks."""
+        choice = self._queue.compare_with_oldest(candidate, self._order.may_start, self._load.now)
+        self._queue.note_choice(choice)
+        self._roster.note_use()
+        self._quota.count_starts(min(candidate.tasks, self._load.threads), choice)
+        self._quota.begin_read(candidate.entry.key, choice)
+
+    def begin_similar(self, first_batch: Candidate) -> list[Candidate]:
         """Return more batches to claim together with one, and record that they are being read.
 
         This applies only on a local store, to one-task batches of the same kind with short tasks.
@@ -97,7 +103,7 @@ class Reads:
                 break
             if batch.kind != first_batch.kind or batch.tasks > 1 or batch.needs_free_thread:
                 break
-            self.read_begun(batch)
+            self.begin(batch)
             batches.append(batch)
         self._expected_tasks += len(batches)
         return batches
@@ -119,9 +125,7 @@ class Reads:
         if was_just_read and row and row.lane is WAITING:
             self._order.count_closed_key_read(candidate.kind)
 
-    def reads_ended(
-        self, candidates: Sequence[Candidate], won_batches: Sequence[Candidate] = ()
-    ) -> bool:
+    def end(self, candidates: Sequence[Candidate], won_batches: Sequence[Candidate] = ()) -> bool:
         """Record that a thread has read `candidates`, and has claimed tasks in `won_batches`.
 
         Returns:

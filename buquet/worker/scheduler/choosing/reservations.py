@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Sequence
 from functools import partial
+from typing import NamedTuple
 
 from attrs import define
 
@@ -17,7 +18,7 @@ from buquet.worker.jobs import Claim, must_run_alone
 from buquet.worker.messages import (
     Reservation,
 )
-from buquet.worker.scheduler.backlog.ready_queue import MayStart, ReadyQueue
+from buquet.worker.scheduler.backlog.ready_queue import Choice, MayStart, ReadyQueue
 from buquet.worker.scheduler.backlog.round_robin import RoundRobin
 from buquet.worker.scheduler.backlog.table import Table
 from buquet.worker.scheduler.choosing.old_task_quota import OldTaskQuota
@@ -25,6 +26,27 @@ from buquet.worker.scheduler.choosing.order import Order
 from buquet.worker.scheduler.limits.grants import Grants
 from buquet.worker.scheduler.limits.rules import Rules, deadline_of
 from buquet.worker.scheduler.load import Load
+
+
+class _Request(NamedTuple):
+    """The arguments of `reserve`, with the batch's tenant."""
+
+    key: str
+    tasks: Sequence[Task]
+    limit: str
+    tenant: str
+    is_next: bool
+    ending_claims: Collection[Claim]
+    at: float
+
+
+class _Selection(NamedTuple):
+    """The tasks to claim, before anything is counted."""
+
+    tasks: list[Task]
+    is_old: bool
+    choice: Choice | None
+    """The choice of their batch, unless its read has counted that already."""
 
 
 @define(eq=False)
@@ -51,7 +73,7 @@ class Reservations:
         ending_claims: Collection[Claim] = (),
         at: float | None = None,
     ) -> Reservation:
-        """Choose tasks to claim, and reserve room for them until `claimed` is called.
+        """Choose tasks to claim, and reserve room for them until `settle` is called.
 
         Args:
             key: the key of the batch's entry.
@@ -61,51 +83,53 @@ class Reservations:
             ending_claims: the claims that the same write ends.
             at: the time that the claims will carry.
         """
+        # From here on, the batch's tasks count in place of its read.
         self._load.end_read(key)
         is_old = self._quota.begin_claim(key)
         if limit:
             self._order.wait_for_rivals_being_read(limit, tasks[0].priority)
-        first_batch = None if is_next else self._order.first(ending_claims)
-        is_passed = (
-            first_batch
-            and first_batch.entry.key != key
-            and self._order.may_preempt(first_batch, ending_claims)
-        )
-        if is_passed or self._order.is_outranked(tasks[0].priority, limit, ending_claims):
-            return Reservation()
-        kind = tasks[0].kind
-        batches_being_read = () if is_next and limit else self._load.batches_being_read.values()
-        room = self._rules.verdict(
-            kind, limit, ending_claims=ending_claims, batches_being_read=batches_being_read, at=at
-        ).room
-        if limit:  # never prefetched: that would waste a slot, or delay a start
-            room = min(room, max(self._load.free_threads, 0))
         row = self._table.rows.get(key)
         tenant = row.candidate.tenant if row else ""
-        chosen_tasks = self._choose_tasks(tasks, tenant)[: int(min(room, len(tasks)))]
-        if not chosen_tasks:
-            return Reservation()
+        request = _Request(key, tasks, limit, tenant, is_next, ending_claims, at or self._load.now)
+        selection = self._select(request, is_old=is_old)
+        return self._take_room(request, selection) if selection else Reservation()
+
+    # --- Choosing. Nothing in this section changes the state.
+
+    def _select(self, request: _Request, *, is_old: bool) -> _Selection | None:
+        """Return the tasks to claim; None if another batch goes first, or there is no room."""
+        ending_claims = request.ending_claims
+        first_batch = None if request.is_next else self._order.first(ending_claims)
+        if first_batch and self._order.preempts(first_batch, request.key, ending_claims):
+            return None
+        if self._order.is_outranked(request.tasks[0].priority, request.limit, ending_claims):
+            return None
+        room = self._room_under_limits(request)
+        tasks = self._choose_tasks(request.tasks, request.tenant)[:room]
+        if not tasks:
+            return None
         may_start = partial(self._order.may_start, ending_claims=ending_claims)
-        choice = (
-            self._queue.note_chosen(first_batch, may_start, self._load.now) if first_batch else None
-        )
-        if choice:
+        choice = None
+        if first_batch:
+            choice = self._queue.compare_with_oldest(first_batch, may_start, self._load.now)
             is_old = choice.is_old
         if is_old:
-            chosen_tasks = self._leave_threads_to_urgent(chosen_tasks, limit, may_start)
-            self._quota.count_old_reservation(len(chosen_tasks))
-        if choice:
-            self._quota.count_starts(len(chosen_tasks), choice)
-        self._table.note_claim(key, len(chosen_tasks))
-        self._round_robin.note_turn(tenant, kind, len(chosen_tasks))
-        self._rules.count_against_local_limit(kind, len(chosen_tasks))
-        if must_run_alone(chosen_tasks[0]):
-            self._rules.run_alone(chosen_tasks[0])
-        self._load.count_reserved(len(chosen_tasks))
-        starts = self._grants.take(limit, len(chosen_tasks), at or self._load.now) if limit else ()
-        is_limited = bool(limit) or self._rules.is_limited(kind)
-        lapses = self._grants.lease_lapse_count
-        return Reservation(chosen_tasks, key, limit, starts, lapses, is_limited, is_old, tenant)
+            tasks = self._leave_threads_to_urgent(tasks, request.limit, may_start)
+        return _Selection(tasks, is_old, choice)
+
+    def _room_under_limits(self, request: _Request) -> int:
+        """Return how many of the tasks their limits allow."""
+        goes_before_reads = request.is_next and request.limit
+        room = self._rules.verdict(
+            request.tasks[0].kind,
+            request.limit,
+            ending_claims=request.ending_claims,
+            batches_being_read=() if goes_before_reads else self._load.batches_being_read.values(),
+            at=request.at,
+        ).room
+        if request.limit:  # never prefetched: that would waste a slot, or delay a start
+            room = min(room, max(self._load.free_threads, 0))
+        return int(min(room, len(request.tasks)))
 
     def _choose_tasks(self, tasks: Sequence[Task], tenant: str) -> list[Task]:
         """Choose the most urgent due tasks of a batch, as many as the threads can take.
@@ -150,42 +174,76 @@ class Reservations:
             return chosen_tasks
         if not self._quota.shares_threads(urgent_batch, task.kind, limit):
             return chosen_tasks
-        room = self._quota.room_for_old(task.kind, task.priority)
+        room = self._quota.claimable_old_tasks(task.kind, task.priority)
         return chosen_tasks[: max(room, 1)]
 
-    def claimed(self, reservation: Reservation, count: int) -> bool:
-        """Record that `count` of the reserved tasks were claimed, and free the room of the rest.
+    # --- Counting
 
-        This undoes what `reserve` has counted for the rest: in the quota of old tasks, the round
-        robin and the limits. If that opens or closes a limit key, its batches change lanes.
+    def _take_room(self, request: _Request, selection: _Selection) -> Reservation:
+        """Count the selected tasks against the threads, the order and their limits."""
+        tasks = selection.tasks
+        count = len(tasks)
+        kind = tasks[0].kind
+        limit = request.limit
+        self._load.count_reserved(count)
+        self._table.note_claim(request.key, count)
+        self._round_robin.note_turn(request.tenant, kind, count)
+        if selection.is_old:
+            self._quota.count_old_reservation(count)
+        if selection.choice:
+            self._queue.note_choice(selection.choice)
+            self._quota.count_starts(count, selection.choice)
+        self._rules.count_against_local_limit(kind, count)
+        if must_run_alone(tasks[0]):
+            self._rules.run_alone(tasks[0])
+        starts = self._grants.take(limit, count, request.at) if limit else ()
+        return Reservation(
+            tasks,
+            request.key,
+            limit,
+            starts,
+            self._grants.lease_lapse_count,
+            is_limited=bool(limit) or self._rules.is_limited(kind),
+            is_old=selection.is_old,
+            tenant=request.tenant,
+        )
 
-        Return False if the lease has lapsed since the reservation, so that their slots are lost.
-        """
+    def settle(self, reservation: Reservation, claimed_count: int) -> None:
+        """End a reservation after its write, and free the room of the tasks left unclaimed."""
         task = reservation.tasks[0]
-        limit = reservation.limit
-        unused_count = len(reservation.tasks) - count
+        unused_count = len(reservation.tasks) - claimed_count
         self._load.count_reserved(-len(reservation.tasks))
         if reservation.is_old:
             self._quota.count_old_reservation(-len(reservation.tasks))
         else:
-            self._quota.count_urgent_claims(count)
-        if not count:  # the write has lost a race, and tries again
+            self._quota.count_urgent_claims(claimed_count)
+        if not claimed_count:  # the write has lost a race, and tries again
             self._rules.end_attempt(task)
             self._order.make_lower_priorities_wait(reservation.entry_key)
         if unused_count:
             self._round_robin.count_claims(reservation.tenant, task.kind, -unused_count)
             self._rules.count_against_local_limit(task.kind, -unused_count)
-        if not limit:
-            return True
-        was_closed = self._grants.is_closed(limit, self._load.now)
+        if reservation.limit:
+            self._settle_shared_limit(reservation, claimed_count)
+            self._order.reset_closed_key_reads(task.kind)
+
+    def _settle_shared_limit(self, reservation: Reservation, claimed_count: int) -> None:
+        """Refund unused slots and starts. If the key opens or closes, its batches change lanes."""
+        limit = reservation.limit
+        now = self._load.now
+        unused_count = len(reservation.tasks) - claimed_count
+        was_closed = self._grants.is_closed(limit, now)
         if unused_count:
-            self._grants.end(limit, unused_count, self._load.now, refund=reservation.starts[count:])
+            self._grants.end(limit, unused_count, now, refund=reservation.starts[claimed_count:])
         elif reservation.starts:
-            self._grants.note_start_used(limit, reservation.starts[-1], self._load.now)
-        if was_closed != self._grants.is_closed(limit, self._load.now):
-            self._table.reclassify(limit, self._load.now)
-        self._order.reset_closed_key_reads(task.kind)
-        return reservation.lease_lapse_count == self._grants.lease_lapse_count
+            self._grants.note_start_used(limit, reservation.starts[-1], now)
+        if was_closed != self._grants.is_closed(limit, now):
+            self._table.reclassify(limit, now)
+
+    def has_lost_slots(self, reservation: Reservation) -> bool:
+        """Return whether peers may have taken a reservation's slots, since the lease has lapsed."""
+        has_lapsed = reservation.lease_lapse_count != self._grants.lease_lapse_count
+        return bool(reservation.limit) and has_lapsed
 
     def attempt_ended(self, claim: Claim, seconds: float) -> None:
         """Record that an attempt is over or won't start. If it ran alone, others may start."""

@@ -20,6 +20,7 @@ from typing import NamedTuple
 from attrs import define, evolve, field
 
 from buquet.core.slots import RATE_RESERVATION_SECONDS, LimitRecord
+from buquet.handlers.limit import Limit
 from buquet.worker.messages import (
     REREAD_PAUSE_SECONDS,
     LimitRequest,
@@ -113,13 +114,18 @@ class _Grant:
     def lacks_starts(self, now: float) -> bool:
         return bool(self.spacing) and self.count_stale_starts(now) == len(self.starts)
 
-    def may_ask(self, now: float) -> bool:
+    def is_worth_a_request(self, now: float) -> bool:
+        """Return whether asking the store now might gain the slot or start that a task lacks."""
         if self.is_busy or now < self.ask_for_starts_at:
             return False
         if self.spare_slots(now) > 0:
             return self.lacks_starts(now)
-        is_all_in_use = self.used_slots >= (self.concurrency or math.inf)
-        return self.used_slots < self.slots or (not is_all_in_use and now >= self.ask_for_slots_at)
+        return self._might_gain_slot(now)
+
+    def _might_gain_slot(self, now: float) -> bool:
+        has_slot_to_confirm = self.used_slots < self.slots
+        uses_whole_limit = self.used_slots >= (self.concurrency or math.inf)
+        return has_slot_to_confirm or (not uses_whole_limit and now >= self.ask_for_slots_at)
 
     @property
     def has_unused_slots_or_starts(self) -> bool:
@@ -172,7 +178,7 @@ class Grants:
         reached_starts = bisect_right(grant.starts, now)
         starts = reached_starts - grant.count_stale_starts(now) if grant.spacing else math.inf
         room = max(min(grant.spare_slots(now, ending_count), starts), 0)
-        requestable_room = 1 if grant.may_ask(now) else 0
+        requestable_room = 1 if grant.is_worth_a_request(now) else 0
         if room + requestable_room > read_count:
             return MayStartVerdict(room=max(room - read_count, 0))
         has_future_start = reached_starts < len(grant.starts)
@@ -237,25 +243,28 @@ class Grants:
             grant.slots = 0
             grant.is_stored_count_certain = False
 
-    # --- requests: `begin`, then `decide` after each read, `note_write` after a write, and `finish`
+    # --- requests: begin, then `decide` after each read, `note_write` after a write, and `finish`
 
-    def begin(self, request: LimitRequest, now: float) -> bool:
-        """Mark a key as busy for a request. Return False if the request is pointless now."""
-        grant = self._grants[request.key]
-        if request.limit is None:
-            if grant.starts and grant.spacing > RATE_RESERVATION_SECONDS:
-                grant.unused_start = grant.starts[-1]
-            # Claims may have used them while the request waited.
-            grant.is_busy = grant.has_unused_slots_or_starts
-            grant.slots = min(grant.slots, grant.used_slots)
-            grant.starts = []
-            return grant.is_busy
-        grant.concurrency = request.limit.concurrency
-        grant.spacing = request.limit.spacing
-        if not grant.may_ask(now):
+    def begin_acquire(self, key: str, limit: Limit, now: float) -> bool:
+        """Begin a request for slots or starts. Return False if it would gain nothing now."""
+        grant = self._grants[key]
+        grant.concurrency = limit.concurrency
+        grant.spacing = limit.spacing
+        if not grant.is_worth_a_request(now):
             return False
         grant.is_busy = True
         return True
+
+    def begin_release(self, key: str) -> bool:
+        """Begin to give back unused slots and starts. Return False if none are left."""
+        grant = self._grants[key]
+        if grant.starts and grant.spacing > RATE_RESERVATION_SECONDS:
+            grant.unused_start = grant.starts[-1]
+        # Claims may have used them while the request waited.
+        grant.is_busy = grant.has_unused_slots_or_starts
+        grant.slots = min(grant.slots, grant.used_slots)
+        grant.starts = []
+        return grant.is_busy
 
     def is_short_of_slots(self, key: str, record: LimitRecord, task_count: int) -> bool:
         """Return whether `record` leaves this worker too few slots for further tasks."""

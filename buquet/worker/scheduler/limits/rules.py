@@ -116,7 +116,8 @@ class Rules:
     def is_limited(self, kind: str) -> bool:
         """Return whether a kind has a shared limit, or a limit per process."""
         handler = self.handlers.get(kind)
-        return bool((handler and handler.limit) or self.local_limit(kind))
+        local_limit = self.local_limit(kind) if self._local_limits else None
+        return bool((handler and handler.limit) or local_limit)
 
     def tenant_of(self, candidate: Candidate) -> str:
         """Return a batch's tenant. If its producer did not know the function, that is its type."""

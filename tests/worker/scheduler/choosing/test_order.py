@@ -70,7 +70,7 @@ def reading_the_higher_of_two_priorities(kind="plain", labels=""):
     """Return a driver, and the candidate that one of its threads has begun to read."""
     driver = Driver(("submit", kind, labels, 1), ("submit", kind), ("scan",))
     higher = driver.scheduler.order.first()
-    driver.scheduler.reads.read_begun(higher)
+    driver.scheduler.reads.begin(higher)
     return driver, higher
 
 
@@ -80,7 +80,7 @@ def test_a_lower_priority_waits_a_moment_for_a_claim_that_has_lost_a_race():
         higher.entry.key, [task("plain", priority=1)], is_next=True
     )
 
-    driver.scheduler.reservations.claimed(reserved, 0)
+    driver.scheduler.reservations.settle(reserved, 0)
 
     assert driver.order() == []
     driver.at(LOWER_PRIORITY_WAIT_SECONDS)
@@ -90,9 +90,7 @@ def test_a_lower_priority_waits_a_moment_for_a_claim_that_has_lost_a_race():
 def test_a_lower_priority_waits_for_a_batch_that_another_thread_is_writing():
     driver, higher = reading_the_higher_of_two_priorities()
 
-    driver.scheduler.reads.reads_ended(
-        [higher]
-    )  # without news of the batch, which its writer will bring
+    driver.scheduler.reads.end([higher])  # without news of the batch, which its writer will bring
 
     assert driver.order() == []
     driver.scheduler.reads.batch_seen(higher)
@@ -105,7 +103,7 @@ def test_a_lower_priority_leaves_the_slot_to_a_batch_that_is_being_read():
     lower = (
         scheduler.order.first()
     )  # its entry does not name the limit, so only its read shows the rival
-    scheduler.reads.read_begun(lower)
+    scheduler.reads.begin(lower)
     driver.ask("locked", "a", LimitRecord())
 
     for_lower = scheduler.reservations.reserve(lower.entry.key, [task("locked")], "a", is_next=True)
