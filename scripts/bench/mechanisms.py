@@ -176,6 +176,16 @@ MECHANISMS = (
         {"scheduler.limits.rules.Rules.tenant_of": returns("")},
     ),
     Mechanism(
+        "thread time",
+        workloads.mails_beside_slow_imports,
+        {"scheduler.backlog.round_robin.RoundRobin.charge_attempt": skip},
+    ),
+    Mechanism(
+        "no prefetch for slow tenants",
+        workloads.one_tenant_hangs,
+        {"scheduler.backlog.round_robin.RoundRobin.note_duration": skip},
+    ),
+    Mechanism(
         "shares of new tenants",
         workloads.many_tenants_at_once,
         {"scheduler.backlog.round_robin.RoundRobin._order_among_new_tenants": _by_tier_and_age},

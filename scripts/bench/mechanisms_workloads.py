@@ -17,7 +17,7 @@ from buquet import Limit
 from buquet.core import keys
 from scripts.bench.settings import Settings
 from tests.fleet.fleet import MONTH, PRICES, Fleet
-from tests.fleet.tenants import Site
+from tests.fleet.tenants import Site, mails_beside_imports, threads_beside_a_hanging_tenant
 from tests.fleet.test_shared_limits import Limited
 from tests.fleet.test_waiting import fill
 
@@ -344,6 +344,19 @@ def _small_tenants_beside(
 def customers_beside_an_import(fleet: Fleet, settings: Settings) -> list[Result]:
     """A worker has an import of 1,000 tasks of 1 s, and gets another tenant's task each second."""
     return _small_tenants_beside(fleet, 1, 1, settings.sized(1000), settings.sized(20))
+
+
+def mails_beside_slow_imports(fleet: Fleet, settings: Settings) -> list[Result]:
+    """A worker has eight imports of tasks of 20 s, and gets a mail of 0.5 s about each second."""
+    mails = mails_beside_imports(fleet, seconds=max(settings.sized(120), 20))
+    started_mails = fleet.waits.keys() & mails
+    return [Result("mails that start", "%", 100 * len(started_mails) / len(mails))]
+
+
+def one_tenant_hangs(fleet: Fleet, settings: Settings) -> list[Result]:
+    """Three tenants have batches of one function. It takes 0.2 s for two, and 10 s for one."""
+    threads = threads_beside_a_hanging_tenant(fleet, seconds=max(settings.sized(40), 10))
+    return [Result("threads of the healthy tenants", "threads", threads)]
 
 
 def many_tenants_at_once(fleet: Fleet, settings: Settings) -> list[Result]:

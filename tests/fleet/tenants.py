@@ -106,6 +106,11 @@ class Site:
     def start(self, workers=1, **settings):
         self.fleet.start(workers, types=self.types, limits=self.options, **settings)
 
+    def declare(self, task_type, **options):
+        """Add a function with other options, to the producer and the running workers."""
+        for worker in (Worker(self.fleet.queue, check=False), *self.fleet.workers):
+            worker.task(task_type, **options)(self.handle)
+
     def submit(self, tenant, durations, task_type="work", batch_size=1, **options):
         """Submit a task for each duration, and return the ids."""
         queue = self.fleet.queue
@@ -119,6 +124,45 @@ class Site:
             self.fleet.run(0.00001)
         self.fleet.submitted += len(ids)
         return ids
+
+
+def mails_beside_imports(
+    fleet, *, imports=8, workers=1, threads=THREADS, fair="tenant", seconds=120, load=2 / 3
+):
+    """Submit mails beside imports whose tasks take 20 s. Return the ids 40 s after the last mail.
+
+    With their requests, the mails need `load` times an equal share of the threads.
+    """
+    site = Site(fleet, fair="tenant")
+    site.start(workers, threads=threads)
+    site.declare("mail", fair=fair)
+    all_threads = workers * threads
+    rows = all_threads * (seconds + 120) // 20 // imports  # they outlast the mails
+    for customer in range(imports):
+        site.submit(customer, [fleet.vary(20) for _ in range(rows)])
+    fleet.run(20)
+    rate = load * all_threads / (imports + 1) / (0.5 + 3 * fleet.latency)
+    mails = []
+    for _ in range(int(rate * seconds)):
+        mails += site.submit("shop", [fleet.vary(0.5)], "mail")
+        fleet.run(fleet.vary(1 / rate))
+    fleet.run(40)
+    return mails
+
+
+def threads_beside_a_hanging_tenant(fleet, takes=0.2, batch_size=100, seconds=40):
+    """Return how many threads two tenants have, beside one whose calls of that function hang."""
+    site = Site(fleet, fair="tenant")
+    site.submit("hanging", [10] * 100, batch_size=batch_size)
+    healthy_ids = []
+    for tenant in "ab":
+        durations = [fleet.vary(takes) for _ in range(int(3.5 * (seconds + 10) / takes))]
+        healthy_ids += site.submit(tenant, durations, batch_size=batch_size)
+    site.start()
+    fleet.run(10)
+    waiting_ids = set(healthy_ids) - site.starts.keys()
+    fleet.run(seconds)
+    return len(waiting_ids & site.starts.keys()) * takes / seconds
 
 
 def run(jobs, workers=1, batch_size=1, seed=1, threads=THREADS, **options):

@@ -26,6 +26,7 @@ from tests.fleet import (
     test_waiting,
 )
 from tests.simulation.faults.planting import Fault, altered, returns, skip, with_altered
+from tests.worker.scheduler.backlog import test_round_robin
 from tests.worker.scheduler.choosing import test_order as test_scheduler_order
 from tests.worker.scheduler.finding import test_scans
 
@@ -265,7 +266,31 @@ FAULTS = [
         lambda waive, round_robin, place: waive(
             altered(round_robin, "_tenants_with_several_claims", 0), place
         ),
-        test_tenants.test_short_tasks_keep_a_thread_beside_several_tenants_with_long_ones,
+        test_round_robin.test_only_one_tenant_gets_a_second_thread_before_another_has_one,
+    ),
+    noticed(
+        "thread time does not count",
+        f"{ROUND_ROBIN}.RoundRobin.charge_attempt",
+        skip,
+        test_round_robin.test_tenants_get_equal_time,
+    ),
+    noticed(
+        "a turn costs nothing",
+        f"{ROUND_ROBIN}.RoundRobin.charge_turn",
+        skip,
+        test_round_robin.test_tasks_that_take_no_time_still_take_turns,
+    ),
+    noticed(
+        "debts have no bound",
+        f"{ROUND_ROBIN}.MAX_LAG_SECONDS",
+        math.inf,
+        test_round_robin.test_a_tenant_owes_half_a_minute_at_most,
+    ),
+    noticed(
+        "starts of a rate go by thread time",
+        f"{RULES}.rate_spacing",
+        returns(0),
+        test_round_robin.test_under_a_spent_rate_tenants_get_equal_starts,
     ),
     noticed(
         "new tenants always go first",

@@ -1,14 +1,25 @@
 """With `fair`, the backlog of one tenant holds up no other."""
 
+import math
 from collections import Counter
 
 import pytest
 
-from buquet import Limit, RetryPolicy, Worker
+from buquet import Limit, RetryPolicy
 from buquet.worker.scheduler.backlog import table
 from tests.fleet import test_expiry, test_order, test_urgent
-from tests.fleet.fleet import Fleet
-from tests.fleet.tenants import THREADS, Job, Site, draw, ideal, ideal_starts, run
+from tests.fleet.fleet import Fleet, new_fleet
+from tests.fleet.tenants import (
+    THREADS,
+    Job,
+    Site,
+    draw,
+    ideal,
+    ideal_starts,
+    mails_beside_imports,
+    run,
+    threads_beside_a_hanging_tenant,
+)
 
 LONG, HEAVY = pytest.mark.long, pytest.mark.heavy
 
@@ -39,7 +50,7 @@ BACKLOGS = [
     case(LONG, workers=4, imports=20, size=50, table=400),
     case(LONG, workers=4, imports=20, size=8, takes=60, small_load=0.1),
     case(LONG, workers=4, imports=5, size=50, takes=20, small_size=3, small_load=0.1),
-    case(LONG, workers=4, imports=400, size=6, table=1000),
+    case(HEAVY, workers=4, imports=400, size=6, table=1000),
     case(HEAVY, workers=4, imports=2000, size=1),
     *(
         case(HEAVY, workers=workers, imports=imports, size=6000 // imports, batch_size=batch_size)
@@ -116,7 +127,8 @@ def test_tasks_without_fair_are_one_tenant_and_keep_their_order(fleet):
     fleet.run(25)
 
     places = [list(fleet.waits).index(task_id) for task_id in ids]
-    assert places == list(range(places[0], places[0] + 16, 2))
+    assert places == sorted(places)
+    assert 8 <= places[-1] - places[0] <= 14  # the import goes on, with at most as many starts
 
 
 def test_short_tasks_keep_three_of_eight_threads_beside_long_ones(fleet, small_table):
@@ -130,30 +142,65 @@ def test_short_tasks_keep_three_of_eight_threads_beside_long_ones(fleet, small_t
     assert fleet.waits.keys() >= set(thumbnails)
 
 
-@pytest.mark.parametrize("fair", [None, "tenant"])
-@pytest.mark.parametrize("imports", [4, 6])
-def test_short_tasks_keep_a_thread_beside_several_tenants_with_long_ones(fleet, imports, fair):
+SEEDS = (1, 2, 3)
+SLOW_IMPORTS = [
+    case((), seconds=40),
+    case((), seconds=40, fair=None),
+    case((), seconds=60, imports=2, threads=2),
+    *(
+        case(HEAVY, seed=seed, fair=fair, **values)
+        for seed in SEEDS
+        for fair in ("tenant", None)
+        for values in (
+            {},
+            {"workers": 16, "seconds": 60},
+            {"imports": 2, "threads": 2},
+            {"imports": 4},
+            {"load": 0.9, "seconds": 300},
+        )
+    ),
+]
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("workload", SLOW_IMPORTS)
+def test_slow_imports_starve_no_mails(workload):
+    workload = dict(workload)
+    with new_fleet(workload.pop("seed", 1)) as fleet:
+        mails = mails_beside_imports(fleet, **workload)
+
+    waits = sorted(fleet.waits.get(task_id, math.inf) for task_id in mails)
+    assert waits[len(waits) * 95 // 100] < 40
+
+
+@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=HEAVY) for seed in SEEDS[1:])])
+def test_two_tenants_keep_half_of_the_threads_beside_one_whose_tasks_hang(seed):
+    with new_fleet(seed) as fleet:
+        assert threads_beside_a_hanging_tenant(fleet) >= 4
+
+
+@pytest.mark.parametrize("fair", ["tenant", pytest.param(None, marks=HEAVY)])
+def test_mails_go_on_during_a_hang_and_after_it(fleet, fair):
     site = Site(fleet, fair="tenant")
-    site.start()
-    for worker in (Worker(fleet.queue, check=False), fleet.workers[0]):
-        worker.task("mail", fair=fair)(site.handle)
-    for customer in range(imports):
-        site.submit(customer, durations(fleet, 10, takes=20))
-    fleet.run(3)
-    mails = site.submit("shop", durations(fleet, 40, takes=0.5), "mail")
+    site.start(threads=4)
+    site.declare("mail", fair=fair)
+    site.submit("shop", [80], "mail")
+    for customer in range(5):
+        site.submit(customer, durations(fleet, 30, takes=3))
+    mails = []
+    for _ in range(45):
+        mails += site.submit("shop", [0.1], "mail")
+        fleet.run(2)
 
-    fleet.run(60)
-
-    assert fleet.waits.keys() >= set(mails)
+    assert longest_wait(fleet, mails) < 10
 
 
 def site_with_reports(fleet, fair):
     """Return a site with ten busy customers, and with mails and reports that have this `fair`."""
     site = Site(fleet, fair="tenant")
     site.start()
-    for worker in (Worker(fleet.queue, check=False), fleet.workers[0]):
-        for task_type in ("mail", "report"):
-            worker.task(task_type, fair=fair, timeout_seconds=7200)(site.handle)
+    for task_type in ("mail", "report"):
+        site.declare(task_type, fair=fair, timeout_seconds=7200)
     for customer in range(10):
         site.submit(customer, durations(fleet, 2))
     return site
@@ -198,8 +245,7 @@ def test_older_long_tasks_without_fair_leave_threads_to_tenants(fleet):
 def test_a_tenant_that_waits_for_its_rate_costs_an_import_no_writes(fleet):
     site = Site(fleet, fair="tenant")
     site.start()
-    for worker in (Worker(fleet.queue, check=False), fleet.workers[0]):
-        worker.task("slow", fair="tenant", rate="1/h")(site.handle)
+    site.declare("slow", fair="tenant", rate="1/h")
     site.submit("small", [0] * 3, "slow")
     site.submit("import", durations(fleet, 300, takes=0.3), batch_size=100)
 
@@ -252,6 +298,18 @@ def test_tenants_take_turns_under_a_limit(fleet, small_table, workers, options, 
     assert longest_wait(fleet, ids, bound) < bound
 
 
+@pytest.mark.parametrize("options", [{"rate": "1/s"}, {"limit": Limit("all", rate="12/m")}])
+def test_a_tenant_with_shorter_tasks_does_not_take_all_starts_of_a_rate(fleet, options):
+    site = Site(fleet, fair="tenant", **options)
+    site.submit("newsletter", [0.01] * 20)
+    task_ids = site.submit("small", [0.9] * 4)
+    site.start()
+
+    fleet.run(45)
+
+    assert set(list(fleet.waits)[:9]) >= set(task_ids)
+
+
 def test_a_batch_leaves_free_threads_to_other_tenants(fleet):
     site = Site(fleet, fair="tenant")
     batches = [site.submit(tenant, [60] * 20, batch_size=20) for tenant in "abcd"]
@@ -266,8 +324,7 @@ def test_a_batch_leaves_free_threads_to_other_tenants(fleet):
 def test_single_tasks_keep_their_threads_beside_large_batches(fleet, batched_fair):
     site = Site(fleet, fair="tenant")
     site.start()
-    for worker in (Worker(fleet.queue, check=False), fleet.workers[0]):
-        worker.task("rows", fair=batched_fair)(site.handle)
+    site.declare("rows", fair=batched_fair)
     site.submit("import", durations(fleet, 500), "rows", batch_size=100)
     fleet.run(5)
     task_ids = site.submit("small", durations(fleet, 40))

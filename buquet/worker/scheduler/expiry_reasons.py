@@ -13,10 +13,7 @@ from attrs import define, evolve, field
 from buquet.core import timing
 from buquet.core.model import Task
 from buquet.core.records import ALL_TASK_TYPES, WorkerRecord
-from buquet.worker.messages import (
-    LIMIT_REASONS,
-    WaitReason,
-)
+from buquet.worker.messages import LIMIT_REASONS, WaitReason
 from buquet.worker.scheduler.backlog.lanes import LATE, WAITING
 from buquet.worker.scheduler.backlog.ready_queue import ReadyQueue
 from buquet.worker.scheduler.backlog.table import Table

@@ -19,6 +19,7 @@ NOW, NEVER = 1_800_000_000, math.inf
 MOMENT = datetime.fromtimestamp(NOW, UTC)
 OPTIONS = {
     "plain": {},
+    "report": {},
     "single": {"concurrency": 1},
     "slow": {"rate": "1/m"},
     "locked": {"limit": Limit("locked", concurrency=1)},
@@ -35,18 +36,18 @@ def task(kind, **options):
 class Driver:
     """Plays the threads and the store of a worker."""
 
-    def __init__(self, *events):
+    def __init__(self, *events, threads=2, is_remote=True):
         minute = timedelta(minutes=1)
         settings = Settings(
             id="me",
-            threads=2,
+            threads=threads,
             lease=minute,
             poll_min=None,
             poll_max=minute / 12,
             sweep_interval=None,
         )
         self.usage = Usage()
-        self.scheduler = Scheduler(settings, self.usage, NOW, is_remote=True, salt=1)
+        self.scheduler = Scheduler(settings, self.usage, NOW, is_remote=is_remote, salt=1)
         self.index, self.claims, self._numbers = [], [], count()
         self.at(0)
         self.scheduler.handlers_changed(
@@ -63,12 +64,21 @@ class Driver:
     def pause(self, *names):
         self.scheduler.pauses_read(names)
 
-    def submit(self, kind="plain", labels="", priority=0, ttl=None):
+    def submit(self, kind="plain", labels="", priority=0, ttl=None, second=0):
         """Add an entry that is newer than all before it."""
         number, expires = next(self._numbers), None if ttl is None else NOW + ttl
         batch_id = keys.new_batch_id(number << 96, 0)
         entry = keys.Entry(
-            NOW // 60 - 1, batch_id, 1, "a", priority, 1, expires, kind, number, labels
+            NOW // 60 - 1,
+            batch_id,
+            1,
+            "a",
+            priority,
+            1,
+            expires,
+            kind,
+            second * 10**6 + number,
+            labels,
         )
         self.index.append(entry.key)
 

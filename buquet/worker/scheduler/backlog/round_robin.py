@@ -3,7 +3,8 @@
 By age alone, a customer waits for the whole of another's import. So each tenant's batches have a
 heap of their own, and the tenants take turns. The tenant with the fewest claims goes first, or long
 tasks would come to hold every thread. Among equals, a new tenant goes first, and then the tenant
-whose last turn is longest ago.
+that has had the least thread time (start-time fair queuing). With equal turns, a tenant would get
+one short mail for each slow task of an import.
 
 The tenants of a lane stand in heaps too, so that a choice among thousands looks at few. All tasks
 without `fair` are the tenant "", whose batches stay in the ready queue's own heaps.
@@ -19,6 +20,7 @@ from typing import NamedTuple
 
 from attrs import define, field
 
+from buquet.worker.jobs import MAX_RESULT_WRITE_DELAY_SECONDS
 from buquet.worker.messages import Candidate
 from buquet.worker.scheduler.backlog.lanes import LaneKey
 from buquet.worker.scheduler.backlog.tiers import HeapItem
@@ -31,6 +33,9 @@ new tenants would starve all backlogs."""
 TOGETHER_SECONDS = 5.0
 """New tenants whose batches are due within the same span of this length count as equally old."""
 
+MAX_LAG_SECONDS = 30.0
+"""The most thread time that a tenant can owe or be owed. Without a bound, an hour in which its
+tasks hang would cost it the next hour. Tenants get equal time only if their tasks are shorter."""
 
 MIN_THREADS_TO_WAIVE_A_CLAIM = 4
 """With fewer threads, a second long task of one tenant would leave the others one at most."""
@@ -47,8 +52,10 @@ class _Standing:
     claims: int = 0
     """Its tasks that are running or claimed, and its batches that are being read."""
     claims_by_kind: defaultdict[str, int] = field(factory=lambda: defaultdict(int))
-    turn: int = 0
-    """The number of its last turn."""
+    virtual_runtimes: dict[tuple[int, str], float] = field(factory=dict)
+    """The thread time that it has had, by priority and kind: a report costs its mails nothing."""
+    slow_kinds: set[str] = field(factory=set)
+    """The kinds whose last attempt for this tenant took too long for prefetch."""
 
     def claims_against(self, kind: str) -> int:
         """Return how many claims count against the tenant, if its next task is of this kind.
@@ -93,7 +100,9 @@ class RoundRobin:
     own, since their rank among the others changes from turn to turn."""
     _places: dict[tuple[LaneKey, str], _Place] = field(factory=dict)
     """The current places, by lane and tenant. Any other place in a line is outdated."""
-    _last_turn: int = 0
+    _virtual_times: dict[int, float] = field(factory=dict)
+    """By priority, the highest runtime at which a turn has begun. Lag is measured from here, so
+    with one value for all, a busy higher priority would wipe out the debts of a lower one."""
     _new_tenants_in_a_row: int = 0
     _tenants_with_several_claims: int = 0
 
@@ -132,6 +141,10 @@ class RoundRobin:
         goes_second = place.is_new != new_tenants_go_first
         return place.negated_priority, place.claims, goes_second, place
 
+    def is_slow(self, tenant: str, kind: str) -> bool:
+        """Return whether a tenant's tasks are too slow to prefetch, even if their kind is fast."""
+        return tenant in self._standings and kind in self._standings[tenant].slow_kinds
+
     def count_with(self, tenant: str) -> int:
         """Return how many tenants divide the free threads: this one, and those with batches."""
         return len(self.heaps) + (tenant not in self.heaps)
@@ -146,9 +159,14 @@ class RoundRobin:
 
     def _place_of(self, item: HeapItem) -> _Place:
         standing = self._standings[item.candidate.tenant]
-        order = self._order_among_new_tenants(item) if standing.is_new else (standing.turn,)
+        runtime = self._runtime(item.candidate.tenant, -item.negated_priority, item.candidate.kind)
+        order = self._order_among_new_tenants(item) if standing.is_new else (runtime,)
         claims = standing.claims_against(item.candidate.kind)
         return _Place(item.negated_priority, claims, standing.is_new, order, item)
+
+    def _runtime(self, tenant: str, priority: int, kind: str) -> float:
+        runtimes = self._standings[tenant].virtual_runtimes
+        return runtimes.get((priority, kind), self._virtual_times.get(priority, 0.0))
 
     def _order_among_new_tenants(self, item: HeapItem) -> tuple[float, ...]:
         """Put the new tenants of this worker's share first, oldest first.
@@ -206,6 +224,10 @@ class RoundRobin:
         if previous_place:
             self._drop_place(lane, previous_place)
 
+    def _line_up_in_all_lanes(self, tenant: str) -> None:
+        for lane in self.heaps.get(tenant, ()):
+            self._line_up(tenant, lane)
+
     def _drop_place(self, lane: LaneKey, place: _Place) -> None:
         """Keep outdated places from the front of a line, after one of them has become outdated."""
         line_key = place.line_in(lane)
@@ -225,17 +247,56 @@ class RoundRobin:
         standing.claims_by_kind[kind] += count
         if tenant:  # tasks without `fair` often have several, and would end the waiver for all
             self._tenants_with_several_claims += (standing.claims > 1) - had_several_claims
-        for lane in self.heaps.get(tenant, ()):
-            self._line_up(tenant, lane)
+            self._line_up_in_all_lanes(tenant)
 
     def note_turn(self, tenant: str, kind: str, claims: int) -> None:
-        """Record that a tenant's tasks are being claimed, which sends it to the back."""
+        """Record that a tenant's tasks are being claimed."""
         standing = self._standings[tenant]
         self._new_tenants_in_a_row = self._new_tenants_in_a_row + 1 if standing.is_new else 0
-        self._last_turn += 1
         standing.is_new = False
-        standing.turn = self._last_turn
         self.count_claims(tenant, kind, claims)
+
+    def charge_turn(self, tenant: str, priority: int, kind: str, seconds: float) -> None:
+        """Advance the virtual time to a tenant whose turn begins, and charge it for the turn."""
+        runtime = self._standings[tenant].virtual_runtimes.get((priority, kind))
+        if runtime is None:
+            runtime = self._initial_runtime(priority, kind)
+        virtual_time = self._virtual_times.get(priority, 0.0)
+        runtime = max(runtime, virtual_time - MAX_LAG_SECONDS)
+        self._virtual_times[priority] = max(virtual_time, runtime)
+        self._set_runtime(tenant, priority, kind, runtime + seconds)
+
+    def _initial_runtime(self, priority: int, kind: str) -> float:
+        """Return a newcomer's runtime: the virtual time, unless a rival of its kind has less.
+
+        A backlog under a limit falls behind the virtual time. The newcomer's second task would
+        otherwise wait until that backlog has caught up.
+        """
+        rivals = (
+            head for head in self.heads() if (head.entry.priority, head.kind) == (priority, kind)
+        )
+        runtimes = (self._runtime(rival.tenant, priority, kind) for rival in rivals)
+        return min([self._virtual_times.get(priority, 0.0), *runtimes])
+
+    def charge_attempt(self, tenant: str, priority: int, kind: str, seconds: float) -> None:
+        """Charge a tenant for the time that an attempt has had a thread."""
+        # Its credit was bounded while the task ran. So is the charge, or a mail that has hung for
+        # an hour would leave a debt, although the other tenants have had that hour too.
+        runtime = self._runtime(tenant, priority, kind) + min(seconds, MAX_LAG_SECONDS)
+        max_runtime = self._virtual_times.get(priority, 0.0) + MAX_LAG_SECONDS
+        self._set_runtime(tenant, priority, kind, min(runtime, max_runtime))
+
+    def _set_runtime(self, tenant: str, priority: int, kind: str, runtime: float) -> None:
+        self._standings[tenant].virtual_runtimes[priority, kind] = runtime
+        self._line_up_in_all_lanes(tenant)
+
+    def note_duration(self, tenant: str, kind: str, seconds: float) -> None:
+        """Record how long a tenant's last attempt of a kind took."""
+        slow_kinds = self._standings[tenant].slow_kinds
+        if seconds > MAX_RESULT_WRITE_DELAY_SECONDS:
+            slow_kinds.add(kind)
+        else:
+            slow_kinds.discard(kind)
 
     def keep_only(self, tenants: Collection[str]) -> None:
         """Forget all other tenants that have no claims. Call it only while no batch is queued."""

@@ -9,10 +9,7 @@ from __future__ import annotations
 from attrs import define
 
 from buquet.core.slots import LimitRecord
-from buquet.worker.messages import (
-    LimitRequest,
-    LimitWrite,
-)
+from buquet.worker.messages import LimitRequest, LimitWrite
 from buquet.worker.scheduler.backlog.table import Table
 from buquet.worker.scheduler.limits.grants import Grants, LimitDemand
 from buquet.worker.scheduler.limits.rules import Rules

@@ -16,9 +16,7 @@ from itertools import chain
 from attrs import define, field
 
 from buquet.worker.jobs import Claim
-from buquet.worker.messages import (
-    Candidate,
-)
+from buquet.worker.messages import Candidate
 from buquet.worker.scheduler.backlog.lanes import LaneKey
 from buquet.worker.scheduler.backlog.ready_queue import ReadyQueue
 from buquet.worker.scheduler.backlog.round_robin import RoundRobin

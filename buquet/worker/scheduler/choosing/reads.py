@@ -10,11 +10,7 @@ from collections.abc import Sequence
 
 from attrs import define
 
-from buquet.worker.messages import (
-    REREAD_PAUSE_SECONDS,
-    Candidate,
-    ScanKind,
-)
+from buquet.worker.messages import REREAD_PAUSE_SECONDS, Candidate, ScanKind
 from buquet.worker.scheduler.backlog.lanes import WAITING
 from buquet.worker.scheduler.backlog.ready_queue import ReadyQueue
 from buquet.worker.scheduler.backlog.round_robin import RoundRobin
@@ -57,7 +53,8 @@ class Reads:
         batch = self._order.first()
         if batch is None:
             return None
-        needs_free_thread = batch.needs_free_thread or batch.limit
+        is_slow = batch.tenant and self._round_robin.is_slow(batch.tenant, batch.kind)
+        needs_free_thread = batch.needs_free_thread or batch.limit or is_slow
         if needs_free_thread and self._load.has_tasks_to_start:
             return None
         may_be_taken = batch.is_unread and not (batch.limit or self._roster.owns(batch.entry))
@@ -102,6 +99,8 @@ class Reads:
             if batch is None:
                 break
             if batch.kind != first_batch.kind or batch.tasks > 1 or batch.needs_free_thread:
+                break
+            if batch.tenant and self._round_robin.is_slow(batch.tenant, batch.kind):
                 break
             self.begin(batch)
             batches.append(batch)

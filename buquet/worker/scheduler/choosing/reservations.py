@@ -15,9 +15,7 @@ from attrs import define
 
 from buquet.core.model import Task
 from buquet.worker.jobs import Claim, must_run_alone
-from buquet.worker.messages import (
-    Reservation,
-)
+from buquet.worker.messages import Candidate, Reservation
 from buquet.worker.scheduler.backlog.ready_queue import Choice, MayStart, ReadyQueue
 from buquet.worker.scheduler.backlog.round_robin import RoundRobin
 from buquet.worker.scheduler.backlog.table import Table
@@ -139,8 +137,9 @@ class Reservations:
         """
         prefetchable_tasks: list[Task] = []
         unprefetchable_tasks: list[Task] = []
+        is_slow = tenant and self._round_robin.is_slow(tenant, tasks[0].kind)
         for task in sorted(tasks, key=lambda task: (deadline_of(task), task.available_at)):
-            if self._rules.needs_free_thread(task):
+            if is_slow or self._rules.needs_free_thread(task):
                 unprefetchable_tasks.append(task)
             else:
                 prefetchable_tasks.append(task)
@@ -187,6 +186,10 @@ class Reservations:
         limit = request.limit
         self._load.count_reserved(count)
         self._table.note_claim(request.key, count)
+        has_tenants = request.tenant or self._round_robin.heaps
+        if has_tenants and selection.is_old:  # tasks at risk pass the round robin
+            seconds = self._rules.request_seconds
+            self._round_robin.charge_turn(request.tenant, tasks[0].priority, kind, seconds)
         self._round_robin.note_turn(request.tenant, kind, count)
         if selection.is_old:
             self._quota.count_old_reservation(count)
@@ -249,7 +252,29 @@ class Reservations:
         """Record that an attempt is over or won't start. If it ran alone, others may start."""
         self._rules.end_attempt(claim.task)
         self._quota.count_time(seconds, is_old=claim.is_old)
+        has_tenants = claim.tenant or self._round_robin.heaps
+        if has_tenants and claim.started_at is not None:
+            self._round_robin.note_duration(claim.tenant, claim.kind, seconds)
+            if claim.is_old:  # tasks at risk pass the round robin
+                cost = self._cost_of_attempt(claim.kind, seconds)
+                self._round_robin.charge_attempt(
+                    claim.tenant, claim.task.priority, claim.kind, cost
+                )
         self._round_robin.count_claims(claim.tenant, claim.kind, -1)
+
+    def _cost_of_attempt(self, kind: str, seconds: float) -> float:
+        """Return for how long an attempt has kept other tenants waiting.
+
+        While only tasks with a rate wait, that is at least the time between two starts. By thread
+        time alone, the tenant with the shortest tasks would get nearly all starts of the rate.
+        """
+        spacing = self._rules.rate_spacing(kind)
+        if spacing <= seconds or self._queue.first(self._waits_only_for_thread):
+            return seconds
+        return spacing
+
+    def _waits_only_for_thread(self, batch: Candidate) -> bool:
+        return not self._rules.rate_spacing(batch.kind) and self._order.may_start(batch)
 
     def claim_ended(self, claim: Claim) -> None:
         """Free the room that a claim has used under its limits."""

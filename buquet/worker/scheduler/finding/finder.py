@@ -10,11 +10,7 @@ from attrs import define
 from buquet.ledger.doorbell import DoorbellReading
 from buquet.ledger.reader import ListedEntry
 from buquet.store import Listed
-from buquet.worker.messages import (
-    PageRequest,
-    PageResult,
-    ScanKind,
-)
+from buquet.worker.messages import PageRequest, PageResult, ScanKind
 from buquet.worker.scheduler.backlog.table import Table
 from buquet.worker.scheduler.finding.deadlines import Deadlines
 from buquet.worker.scheduler.finding.peeks import Peeks

@@ -53,6 +53,8 @@ class Rules:
         self.has_fair_handler = False
         self.claims: Collection[Claim] = ()
         """The claims that run on a thread, or wait for one."""
+        self.request_seconds = 0.1 if is_remote else 0.01
+        """About how long the requests for one batch occupy a thread."""
         self._running_seconds: defaultdict[str, float] = defaultdict(float)  # by kind
         self._threads = threads
         self._is_remote = is_remote
@@ -135,6 +137,14 @@ class Rules:
             return None
         return limits.get(kind) or limits.get(kind.partition(" ")[0])
 
+    def rate_spacing(self, kind: str) -> float:
+        """Return the seconds between two starts under a kind's slowest rate; 0 if it has none."""
+        local_limit = self.local_limit(kind)
+        handler = self.handlers.get(kind)
+        local_spacing = local_limit.spacing(duration=0) if local_limit else 0.0
+        shared_spacing = handler.limit.spacing if handler and handler.limit else 0.0
+        return max(local_spacing, shared_spacing)
+
     def is_brief(self, kind: str) -> bool:
         """Return whether tasks of a kind are known to free their thread within moments."""
         return self._usage.durations.get(kind, math.inf) <= MAX_RESULT_WRITE_DELAY_SECONDS
@@ -184,8 +194,9 @@ class Rules:
         """Estimate for how long a task of a batch keeps the fleet, and its limit, busy."""
         kind = candidate.kind
         workers = self._roster.fleet_position(candidate.entry.task_type).size
-        request_seconds = 0.1 if self._is_remote else 0.01  # for the whole batch
-        seconds = self._expected_seconds(kind) + request_seconds / max(candidate.entry.count, 1)
+        seconds = self._expected_seconds(kind) + self.request_seconds / max(
+            candidate.entry.count, 1
+        )
         local_limit = self.local_limit(kind)
         spacing = local_limit.spacing(seconds) / workers if local_limit else 0.0
         handler = self.handlers.get(kind)

@@ -1,0 +1,274 @@
+"""The rules for tenants, one at a time. tests/fleet/test_tenants.py shows them together."""
+
+from functools import cache
+
+import pytest
+from attrs import evolve
+
+from buquet.core.records import WorkerRecord
+from buquet.worker.jobs import Claim
+from tests.worker.scheduler.driver import MOMENT, NOW, Driver, task
+
+cached_task = cache(task)
+
+
+class Tenants(Driver):
+    """A worker whose tenants are named by one hex digit. Tasks without `fair` are the tenant -."""
+
+    def add(self, names, kind="plain", **options):
+        """Queue a batch for each name."""
+        for name in names:
+            self.submit(kind, "" if name == "-" else f",t={name * 8}", **options)
+        self.scan()
+
+    def read(self):
+        batch = self.scheduler.order.first()
+        self.scheduler.reads.begin(batch)
+        return batch
+
+    def reserve(self, batch, count=1):
+        tasks = count * [cached_task(batch.kind, priority=batch.entry.priority)]
+        return self.scheduler.reservations.reserve(batch.entry.key, tasks, is_next=True)
+
+    def start(self):
+        """Claim the next task, and return the claim."""
+        batch = self.read()
+        reserved = self.reserve(batch)
+        self.scheduler.reservations.settle(reserved, 1)
+        self.scheduler.finder.entry_dropped(batch.entry.key)
+        self.scheduler.reads.end([batch])
+        claim = Claim(reserved.tasks[0], 0, is_old=reserved.is_old, tenant=reserved.tenant)
+        claim.started_at = 0
+        return claim
+
+    def end(self, claim, seconds):
+        self.scheduler.reservations.attempt_ended(claim, seconds)
+        self.scheduler.reservations.claim_ended(claim)
+
+    def run(self, count, usual_seconds=1, **seconds):
+        """Run tasks one after the other, given each tenant's duration. Return their tenants."""
+        names = ""
+        for _ in range(count):
+            claim = self.start()
+            names += name_of(claim)
+            self.end(claim, seconds.get(names[-1], usual_seconds))
+        return names
+
+
+def name_of(batch_or_claim):
+    return batch_or_claim.tenant[:1] or "-"
+
+
+def worker_with(names, kind="plain", **settings):
+    worker = Tenants(**settings)
+    worker.add(names, kind)
+    return worker
+
+
+# --- thread time
+
+
+def test_tenants_get_equal_time():
+    assert worker_with("ab" * 10).run(10, a=4, b=1) == "abbbbabbbb"
+
+
+def test_tasks_that_take_no_time_still_take_turns():
+    assert worker_with("aaaabbbb").run(6, 0) == "ababab"
+
+
+def test_a_new_tenant_is_owed_nothing():
+    worker = worker_with("cc", "single")
+    worker.start()  # this tenant falls behind, since it waits for its limit
+    worker.add("a" * 20)
+    worker.run(10)
+    worker.add("b" * 10)
+
+    assert worker.run(6).count("a") == 3
+
+
+def test_a_tenant_is_owed_half_a_minute_at_most():
+    worker = worker_with("-" + "a" * 30)
+    worker.run(20, 9)
+    worker.add("-" * 10)
+
+    assert worker.run(6, 9) == "-----a"  # 30 s, and the last 9 s of the other
+
+
+def test_a_tenant_owes_half_a_minute_at_most():
+    worker = worker_with("a" * 10, threads=8)
+    for claim in [worker.start() for _ in range(8)]:
+        worker.end(claim, 3600)
+    worker.add("b" * 10)
+
+    assert worker.run(5, 9) == "bbbba"
+
+
+def test_a_report_costs_the_mails_of_its_tenant_nothing():
+    worker = worker_with("a", "report")
+    worker.add("ab" * 10)
+    worker.run(1, 25)
+
+    assert worker.run(6).count("a") == 3
+
+
+@pytest.mark.parametrize("options", [{"priority": 1}, {"ttl": 5}])
+def test_tasks_that_pass_the_round_robin_cancel_no_debt(options):
+    worker = worker_with("ab" * 20)
+    worker.run(2, a=20)
+    worker.add("c" * 6, **options)
+
+    assert "a" not in worker.run(20, c=30)
+
+
+def test_tasks_at_risk_cost_their_tenant_nothing():
+    worker = worker_with("ab" * 10)
+    worker.run(2, 0)
+    worker.add("aaa", ttl=5)
+
+    assert worker.run(3, 1) == "aaa"
+    assert worker.run(4, 0) == "abab"
+
+
+def test_under_a_spent_rate_tenants_get_equal_starts():
+    worker = worker_with("ab" * 10, "slow")
+    names = ""
+    for minute in range(6):
+        worker.at(60 * minute)
+        names += worker.run(1, a=5, b=0.1)
+
+    assert names == "ababab"
+
+
+def test_a_rate_costs_nothing_while_tenants_compete_for_threads():
+    worker = worker_with("aa", "slow")
+    worker.add("b" * 10)
+    worker.run(3)
+    worker.at(60)
+
+    assert worker.run(1) == "a"
+
+
+def test_a_new_tenant_does_not_wait_for_the_credit_of_another():
+    worker = worker_with("a" * 20, "single")
+    claim = worker.start()
+    worker.add("ccc")
+    worker.run(3, 30)  # while the first tenant waits for its limit
+    worker.end(claim, 1)
+    worker.add("bbb", "single")
+
+    assert worker.run(6).count("b") == 3
+
+
+def test_a_tenant_whose_entries_do_not_show_its_function_starves_no_other():
+    worker = worker_with("a" * 10, "report")
+    worker.add("b" * 10)
+    worker.reserve = lambda batch: Tenants.reserve(worker, batch._replace(kind="plain"))
+
+    assert worker.run(10).count("b") >= 4
+
+
+def test_under_a_concurrency_limit_tenants_get_equal_time():
+    assert worker_with("ab" * 10, "single").run(6, a=4, b=1) == "abbbba"
+
+
+# --- claims
+
+
+@pytest.mark.parametrize(("threads", "names"), [(3, "abcc"), (4, "abca")])
+def test_a_lone_claim_counts_only_on_few_threads(threads, names):
+    worker = worker_with("abc" * 5, threads=threads)
+    claims = [worker.start() for _ in range(3)]
+    worker.end(claims[2], 1)
+
+    assert "".join(map(name_of, [*claims, worker.start()])) == names
+
+
+def test_only_one_tenant_gets_a_second_thread_before_another_has_one():
+    worker = worker_with("abc" * 5, threads=8)
+    claims = [worker.start() for _ in range(3)]
+    worker.end(claims[2], 1)
+
+    assert [name_of(worker.start()) for _ in range(2)] == ["a", "c"]
+
+
+def test_tasks_without_fair_do_not_make_a_lone_claim_count():
+    worker = worker_with("--", threads=8)
+    worker.start(), worker.start()
+    worker.add("ab" * 3)
+    worker.start()
+    worker.run(1)
+
+    assert name_of(worker.start()) == "a"
+
+
+def test_older_tasks_without_fair_may_have_half_of_the_threads():
+    worker = worker_with("-" * 10 + "a" * 10, threads=8)
+    worker.run(1, a=20)
+
+    assert "".join(name_of(worker.start()) for _ in range(5)) == "----a"
+
+
+def test_a_new_tenant_gets_one_first_turn_although_threads_read_side_by_side():
+    worker = worker_with("a", "report", threads=8)
+    worker.add("ab")
+
+    assert [name_of(worker.read()) for _ in range(2)] == ["a", "b"]
+
+
+def test_a_worker_takes_its_own_new_tenants_first_and_then_the_newest_of_its_peer():
+    worker = Tenants()
+    times = dict.fromkeys(["started_at", "heartbeat_at", "lease_expires_at"], MOMENT)
+    own = WorkerRecord(id="me", host="", pid=1, threads=2, task_types=("plain",), **times)
+    worker.scheduler.roster_read(own, [evolve(own, id="peer", version="0.7.0")])
+    for number, name in enumerate("df24"):
+        worker.add(name, second=10 * number)
+
+    assert worker.run(4) == "24fd"
+
+
+# --- prefetch
+
+
+def worker_after(durations, **settings):
+    """Return a worker on which the last tasks of a tenant took this long, in a fast function."""
+    worker = worker_with("a" * 10, **settings)
+    for seconds in durations:
+        worker.run(1, seconds)
+    worker.usage.note_duration("plain", 0.05)
+    return worker
+
+
+@pytest.mark.parametrize(("durations", "prefetches"), [([0.05, 10], False), ([10, 0.05], True)])
+class TestATenantIsPrefetchedUnlessItsLastTaskWasSlow:
+    def test_within_a_batch(self, durations, prefetches):
+        worker = worker_after(durations)
+
+        assert (len(worker.reserve(worker.read(), 20).tasks) > 2) == prefetches
+
+    def test_by_reading_ahead(self, durations, prefetches):
+        scheduler = worker_after(durations).scheduler
+        scheduler.update(NOW, 0, may_claim=True, idle_threads=1, unstarted_tasks=1)
+
+        assert bool(scheduler.reads.next_batch()) == prefetches
+
+    def test_in_a_group_commit(self, durations, prefetches):
+        worker = worker_after(durations, is_remote=False)
+
+        assert bool(worker.scheduler.reads.begin_similar(worker.read())) == prefetches
+
+
+def test_a_task_that_is_released_unstarted_does_not_count_as_fast():
+    worker = worker_after([10])
+    claim = worker.start()
+    claim.started_at = None
+    worker.end(claim, 0)
+
+    assert len(worker.reserve(worker.read(), 20).tasks) == 2
+
+
+@pytest.mark.parametrize(("names", "claims"), [("aa", 4), ("ab", 1)])
+def test_a_large_batch_is_not_prefetched_while_another_tenant_has_a_small_one(names, claims):
+    worker = worker_with(names)
+    worker.usage.note_duration("plain", 1)
+
+    assert len(worker.reserve(worker.read(), 20).tasks) == claims
