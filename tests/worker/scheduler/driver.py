@@ -64,7 +64,7 @@ class Driver:
     def pause(self, *names):
         self.scheduler.pauses_read(names)
 
-    def submit(self, kind="plain", labels="", priority=0, ttl=None, second=0):
+    def submit(self, kind="plain", labels="", priority=0, ttl=None, second=0, size=1):
         """Add an entry that is newer than all before it."""
         number, expires = next(self._numbers), None if ttl is None else NOW + ttl
         batch_id = keys.new_batch_id(number << 96, 0)
@@ -74,7 +74,7 @@ class Driver:
             1,
             "a",
             priority,
-            1,
+            size,
             expires,
             kind,
             second * 10**6 + number,

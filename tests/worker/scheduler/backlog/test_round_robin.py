@@ -72,12 +72,26 @@ def test_tenants_get_equal_time():
     assert worker_with("ab" * 10).run(10, a=4, b=1) == "abbbbabbbb"
 
 
+def test_the_time_of_tasks_without_fair_counts_too():
+    assert worker_with("-a" * 10).run(7, 4, a=1) == "a-aaa-a"
+
+
+def test_a_tenant_is_charged_although_none_of_its_tasks_is_queued():
+    worker = worker_with("a" + "-" * 10)
+    worker.run(1, 20)
+    worker.add("a")
+
+    assert worker.run(3) == "---"
+
+
 def test_tasks_that_take_no_time_still_take_turns():
     assert worker_with("aaaabbbb").run(6, 0) == "ababab"
 
 
 def test_a_new_tenant_is_owed_nothing():
-    worker = worker_with("cc", "single")
+    worker = worker_with("c")
+    worker.run(1)
+    worker.add("cc", "single")
     worker.start()  # this tenant falls behind, since it waits for its limit
     worker.add("a" * 20)
     worker.run(10)
@@ -208,6 +222,13 @@ def test_older_tasks_without_fair_may_have_half_of_the_threads():
     assert "".join(name_of(worker.start()) for _ in range(5)) == "----a"
 
 
+def test_newer_tasks_without_fair_get_no_more_threads_than_a_tenant():
+    worker = worker_with("a" * 10 + "-" * 10, threads=8)
+    worker.run(1, a=20)
+
+    assert "".join(name_of(worker.start()) for _ in range(3)) == "--a"
+
+
 def test_a_new_tenant_gets_one_first_turn_although_threads_read_side_by_side():
     worker = worker_with("a", "report", threads=8)
     worker.add("ab")
@@ -215,11 +236,24 @@ def test_a_new_tenant_gets_one_first_turn_although_threads_read_side_by_side():
     assert [name_of(worker.read()) for _ in range(2)] == ["a", "b"]
 
 
-def test_a_worker_takes_its_own_new_tenants_first_and_then_the_newest_of_its_peer():
+def worker_with_a_peer():
+    """Return a worker whose share has the tenants with even names."""
     worker = Tenants()
     times = dict.fromkeys(["started_at", "heartbeat_at", "lease_expires_at"], MOMENT)
     own = WorkerRecord(id="me", host="", pid=1, threads=2, task_types=("plain",), **times)
     worker.scheduler.roster_read(own, [evolve(own, id="peer", version="0.7.0")])
+    return worker
+
+
+def test_new_tenants_of_a_peer_that_came_together_go_as_their_batches_would():
+    worker = worker_with_a_peer()
+    worker.add("135")  # the first and the last batch are in this worker's share
+
+    assert worker.run(3) == "153"
+
+
+def test_a_worker_takes_its_own_new_tenants_first_and_then_the_newest_of_its_peer():
+    worker = worker_with_a_peer()
     for number, name in enumerate("df24"):
         worker.add(name, second=10 * number)
 
@@ -266,9 +300,10 @@ def test_a_task_that_is_released_unstarted_does_not_count_as_fast():
     assert len(worker.reserve(worker.read(), 20).tasks) == 2
 
 
-@pytest.mark.parametrize(("names", "claims"), [("aa", 4), ("ab", 1)])
-def test_a_large_batch_is_not_prefetched_while_another_tenant_has_a_small_one(names, claims):
-    worker = worker_with(names)
+@pytest.mark.parametrize(("names", "size", "claims"), [("aa", 1, 4), ("ab", 1, 1), ("ab", 20, 3)])
+def test_a_large_batch_is_not_prefetched_while_another_tenant_has_a_small_one(names, size, claims):
+    worker = Tenants()
+    worker.add(names, size=size)
     worker.usage.note_duration("plain", 1)
 
     assert len(worker.reserve(worker.read(), 20).tasks) == claims
