@@ -9,7 +9,7 @@ from attrs import evolve
 
 from buquet.clock import EPOCH
 from buquet.core import index, keys
-from buquet.worker.scheduler import ready_queue
+from buquet.worker.scheduler.backlog import ready_queue
 from tests.fleet import (
     test_backlog_work,
     test_cost,
@@ -26,18 +26,22 @@ from tests.fleet import (
     test_waiting,
 )
 from tests.simulation.faults.planting import Fault, altered, returns, skip, with_altered
-from tests.worker import test_scans, test_scheduler
+from tests.worker.scheduler.backlog import test_round_robin
+from tests.worker.scheduler.choosing import test_order as test_scheduler_order
+from tests.worker.scheduler.finding import test_scans
 
 ROSTER = "worker.scheduler.roster"
-QUEUE = "worker.scheduler.ready_queue"
-TABLE = "worker.scheduler.table.Table"
-SCANS = "worker.scheduler.scans.Scans"
-QUOTA = "worker.scheduler.old_task_quota"
-ROUND_ROBIN = "worker.scheduler.round_robin"
-LANE = "worker.scheduler.lanes.Lane"
-RULES = "worker.scheduler.rules.Rules"
-RINGS = "worker.scheduler.rings"
-SCHEDULER = "worker.scheduler.scheduler"
+QUEUE = "worker.scheduler.backlog.ready_queue"
+TABLE = "worker.scheduler.backlog.table.Table"
+SCANS = "worker.scheduler.finding.scans.Scans"
+QUOTA = "worker.scheduler.choosing.old_task_quota"
+ROUND_ROBIN = "worker.scheduler.backlog.round_robin"
+LANE = "worker.scheduler.backlog.lanes.Lane"
+RULES = "worker.scheduler.limits.rules.Rules"
+RINGS = "worker.scheduler.finding.rings"
+ORDER = "worker.scheduler.choosing.order"
+READS = "worker.scheduler.choosing.reads.Reads"
+RESERVATIONS = "worker.scheduler.choosing.reservations.Reservations"
 
 # The fixtures of the tests below.
 kept_as_placed = test_backlog_work.kept_as_placed
@@ -167,7 +171,7 @@ FAULTS = [
     ),
     noticed(
         "brief old tasks never catch up",
-        f"{QUOTA}.OldTaskQuota.room_for_old",
+        f"{QUOTA}.OldTaskQuota._thread_quota",
         with_altered("_owes_time", False),
         test_urgent.test_old_tasks_keep_a_quarter_of_the_threads,
         batch=50,
@@ -180,7 +184,7 @@ FAULTS = [
     ),
     noticed(
         "an old batch takes every free thread",
-        f"{SCHEDULER}.Scheduler._leave_threads_to_urgent",
+        f"{RESERVATIONS}._leave_threads_to_urgent",
         lambda _original, scheduler, chosen, *_: chosen,
         test_urgent.test_the_turn_of_an_old_batch_takes_only_its_quarter,
     ),
@@ -262,7 +266,31 @@ FAULTS = [
         lambda waive, round_robin, place: waive(
             altered(round_robin, "_tenants_with_several_claims", 0), place
         ),
-        test_tenants.test_short_tasks_keep_a_thread_beside_several_tenants_with_long_ones,
+        test_round_robin.test_only_one_tenant_gets_a_second_thread_before_another_has_one,
+    ),
+    noticed(
+        "thread time does not count",
+        f"{ROUND_ROBIN}.RoundRobin.charge_attempt",
+        skip,
+        test_round_robin.test_tenants_get_equal_time,
+    ),
+    noticed(
+        "a turn costs nothing",
+        f"{ROUND_ROBIN}.RoundRobin.charge_turn",
+        skip,
+        test_round_robin.test_tasks_that_take_no_time_still_take_turns,
+    ),
+    noticed(
+        "debts have no bound",
+        f"{ROUND_ROBIN}.MAX_LAG_SECONDS",
+        math.inf,
+        test_round_robin.test_a_tenant_owes_half_a_minute_at_most,
+    ),
+    noticed(
+        "starts of a rate go by thread time",
+        f"{RULES}.rate_spacing",
+        returns(0),
+        test_round_robin.test_under_a_spent_rate_tenants_get_equal_starts,
     ),
     noticed(
         "new tenants always go first",
@@ -297,7 +325,7 @@ FAULTS = [
     ),
     noticed(
         "lower priorities do not wait for a refill",
-        f"{SCHEDULER}.Scheduler._is_refill_worth_waiting_for",
+        f"{ORDER}.Order._is_refill_worth_waiting_for",
         returns(False),
         test_order.test_lower_priorities_wait_while_more_of_a_higher_one_is_listed,
     ),
@@ -352,13 +380,13 @@ FAULTS = [
     ),
     noticed(
         "reads of closed keys never yield",
-        f"{SCHEDULER}.OTHER_KINDS_FIRST_SECONDS",
+        f"{ORDER}.OTHER_KINDS_FIRST_SECONDS",
         0,
         test_waiting.test_a_new_worker_runs_other_tasks_while_it_reads_closed_keys,
     ),
     noticed(
         "full keys are read twice as often",
-        "worker.scheduler.grants.Grants._wait_for_slot",
+        "worker.scheduler.limits.grants.Grants._wait_for_slot",
         _twice_as_often,
         test_waiting.test_many_full_keys_are_read_at_a_bounded_pace_until_they_are_free,
     ),
@@ -430,7 +458,7 @@ FAULTS = [
     ),
     noticed(
         "a task without a ring is not followed up",
-        "worker.scheduler.pace.FOLLOW_UP_POLL_FACTOR",
+        "worker.scheduler.finding.pace.FOLLOW_UP_POLL_FACTOR",
         -1,
         test_missing_rings.test_steady_traffic_without_rings_is_prompt_and_cheap,
     ),
@@ -442,7 +470,7 @@ FAULTS = [
     ),
     noticed(
         "the deadlines of entries that are gone are kept",
-        "worker.scheduler.deadlines.Deadlines.remove_unlisted",
+        "worker.scheduler.finding.deadlines.Deadlines.remove_unlisted",
         returns(None),
         test_expiry.test_the_deadline_of_a_task_that_has_ended_costs_no_read,
     ),
@@ -454,21 +482,21 @@ FAULTS = [
     ),
     noticed(
         "a batch that has lost a race is passed",
-        f"{SCHEDULER}.Scheduler.claimed",
-        with_altered("_make_lower_priorities_wait", skip),
-        test_scheduler.test_a_lower_priority_waits_a_moment_for_a_claim_that_has_lost_a_race,
+        f"{RESERVATIONS}.settle",
+        with_altered("_order.make_lower_priorities_wait", skip),
+        test_scheduler_order.test_a_lower_priority_waits_a_moment_for_a_claim_that_has_lost_a_race,
     ),
     noticed(
         "a batch that another thread is writing is passed",
-        f"{SCHEDULER}.Scheduler.reads_ended",
-        with_altered("_make_lower_priorities_wait", skip),
-        test_scheduler.test_a_lower_priority_waits_for_a_batch_that_another_thread_is_writing,
+        f"{READS}.end",
+        with_altered("_order.make_lower_priorities_wait", skip),
+        test_scheduler_order.test_a_lower_priority_waits_for_a_batch_that_another_thread_is_writing,
     ),
     noticed(
         "a batch that is being read is passed under its limit",
-        f"{SCHEDULER}.Scheduler._wait_for_rivals_being_read",
-        with_altered("_make_lower_priorities_wait", skip),
-        test_scheduler.test_a_lower_priority_leaves_the_slot_to_a_batch_that_is_being_read,
+        f"{ORDER}.Order.wait_for_rivals_being_read",
+        with_altered("make_lower_priorities_wait", skip),
+        test_scheduler_order.test_a_lower_priority_leaves_the_slot_to_a_batch_that_is_being_read,
     ),
     noticed(
         "a delayed task is left to a peer that has not heard of it",

@@ -46,9 +46,9 @@ def shrink_pages(monkeypatch: pytest.MonkeyPatch) -> None:
         "client.query.changes.PAGE": PAGE,
         "client.query.listed.PAGE": PAGE,
         "sweeper.sweeper.OLDEST_BATCHES_READ_PER_SWEEP": PAGE,
-        "worker.scheduler.scans.PAGE": PAGE,
-        "worker.scheduler.scans.SHORT_PAGE_KEYS": PAGE // 10,
-        "worker.scheduler.table.MAX_CANDIDATES": 5 * PAGE,
+        "worker.scheduler.finding.scans.PAGE": PAGE,
+        "worker.scheduler.finding.scans.SHORT_PAGE_KEYS": PAGE // 10,
+        "worker.scheduler.backlog.table.MAX_CANDIDATES": 5 * PAGE,
         "store.base.PAGE": PAGE,  # last, or a module that is imported above would keep this value
     }.items():
         monkeypatch.setattr(f"buquet.{path}", size)
@@ -215,7 +215,7 @@ def work(worker: Worker) -> None:
         if not run.dispatcher.next_claim():
             run.claims.write_due_results(at_once=True)
         scheduler = run.dispatcher._scheduler
-        if scheduler._scans.due_at(ScanKind.REFILL) <= scheduler._now:
+        if scheduler._scans.due_at(ScanKind.REFILL) <= scheduler._load.now:
             run.poller.step()
         return run.dispatcher.next(block=False) or run.dispatcher.take_chore(math.inf)
 
@@ -230,7 +230,7 @@ def work(worker: Worker) -> None:
                         raise problem
                     clock.sleep(1)
                     run.claims.write_due_results()
-                if not (run.dispatcher.next_claim() or run.dispatcher._scheduler.first()):
+                if not (run.dispatcher.next_claim() or run.dispatcher._scheduler.order.first()):
                     run.poller.poll_once()
         finally:
             run.stopper.release_remaining_claims()

@@ -20,8 +20,8 @@ from tests.simulation.faults.planting import (
 catalog = Catalog("features")
 add, wrap = catalog.add, catalog.wrap
 
-GRANTS = "worker.scheduler.grants.Grants"
-SCHEDULER = "worker.scheduler.scheduler.Scheduler"
+GRANTS = "worker.scheduler.limits.grants.Grants"
+RESERVATIONS = "worker.scheduler.choosing.reservations.Reservations"
 LIMITS = "ledger.limit_records.LimitRecords"
 IS_RENEWED = "core.slots.worker_renews_slots"
 CHECKED = "core.dependencies.checked"
@@ -61,10 +61,12 @@ def _(without_expired_holders, limits, key, record, now):
     return evolve(record, holders=tuple(each for each in record.holders if each.worker_id in kept))
 
 
-@wrap("concurrency", "a claim starts on a slot from before a lapse", f"{SCHEDULER}.claimed")
-def _(claimed, *arguments):
-    claimed(*arguments)
-    return True
+add(
+    "concurrency",
+    "a claim starts on a slot from before a lapse",
+    f"{RESERVATIONS}.has_lost_slots",
+    returns(False),
+)
 
 
 @wrap("concurrency", "slots in use are given back", f"{GRANTS}._give_back")
@@ -105,7 +107,12 @@ def _(write, grants, grant, record, slots, now, starts=()):
     return write(grants, grant, record, slots, now, starts)
 
 
-add("rate", "a start never lapses", "worker.scheduler.grants._Grant.count_stale_starts", returns(0))
+add(
+    "rate",
+    "a start never lapses",
+    "worker.scheduler.limits.grants._Grant.count_stale_starts",
+    returns(0),
+)
 
 
 # --- leak
@@ -121,12 +128,12 @@ def _(is_renewed, key, record, now):
     return is_renewed(key, record and evolve(record, limits=(key,)), now)
 
 
-@wrap("leak", "a claim that was not made keeps its slot", f"{SCHEDULER}.claimed")
-def _(claimed, scheduler, *rest):
+@wrap("leak", "a claim that was not made keeps its slot", f"{RESERVATIONS}._settle_shared_limit")
+def _(settle, reservations, *rest):
     def end_none(key, count, now, refund):
-        scheduler._grants.end(key, 0, now, refund)
+        reservations._grants.end(key, 0, now, refund)
 
-    return claimed(altered(scheduler, "_grants.end", end_none), *rest)
+    return settle(altered(reservations, "_grants.end", end_none), *rest)
 
 
 add(

@@ -23,11 +23,18 @@ from attrs import define
 
 from buquet.core.keys import EntrySortKey
 from buquet.worker.messages import BurstStatus, Candidate
-from buquet.worker.scheduler.lanes import ALL_TENANTS, LATE, WAITING, Lane, LaneKey, ttl_class
-from buquet.worker.scheduler.ready_queue import ReadyQueue
+from buquet.worker.scheduler.backlog.lanes import (
+    ALL_TENANTS,
+    LATE,
+    WAITING,
+    Lane,
+    LaneKey,
+    ttl_class,
+)
+from buquet.worker.scheduler.backlog.ready_queue import ReadyQueue
+from buquet.worker.scheduler.backlog.round_robin import RoundRobin
+from buquet.worker.scheduler.limits.rules import Rules
 from buquet.worker.scheduler.roster import Roster
-from buquet.worker.scheduler.round_robin import RoundRobin
-from buquet.worker.scheduler.rules import Rules
 
 MAX_CANDIDATES = 5000
 """How many due candidates are kept, in all lanes together. The `WAITING` lane, for batches whose
@@ -85,8 +92,6 @@ class Table:
         self.dropped_until: OrderedDict[str, float] = OrderedDict()
         self.limits_of_cut_entries: dict[str, str] = {}
         """The limit keys that only a read revealed, for entries cut from a lane, by entry key."""
-        self.waits_until = math.inf
-        """In a burst, the latest start under a rate that is worth the wait."""
         self._queue = queue
         self._round_robin = round_robin
         self._roster = roster
@@ -116,7 +121,7 @@ class Table:
             return None
         # Most lanes of a limit key last for one read, so they get a record only when arranged.
         lane = self.lanes.get(row.lane) if row.lane.limit else self.lanes[row.lane]
-        is_cut_off = lane and lane.cut and lane.hides(row.candidate)
+        is_cut_off = lane and lane.cuts and lane.hides(row.candidate)
         if was_known or not is_cut_off or row.lane is WAITING:
             self.rows[entry.key] = row
             if candidate.limit:
@@ -173,17 +178,18 @@ class Table:
         elif row.ready_at < math.inf:
             heappush(self._alarms, _Alarm(row.ready_at, row.candidate.entry.key))
 
-    def take(self, key: str) -> LaneKey:
-        """Take a candidate out of the ready queue while its batch is read. Return its lane."""
+    def begin_read(self, key: str) -> None:
+        """Keep a candidate out of the ready queue while its batch is read."""
         row = self.rows[key]
         row.is_being_read = True
         row.ready_at = math.inf
         self._queue.remove(row.candidate, row.lane)
         if lane := self.lanes.get(row.lane):
-            lane.reads_until_refill -= 1
-            if row.candidate.tenant in lane.reads_by_tenant_until_refill:
-                lane.count_read_of(row.candidate.tenant)
-        return row.lane
+            lane.count_read(row.candidate.tenant)
+
+    def is_late(self, key: str) -> bool:
+        """Return whether a candidate is kept only to expire its tasks."""
+        return self.rows[key].lane is LATE
 
     def has(self, row: TableRow) -> bool:
         """Return whether a row is still in the table, and has not been replaced."""
@@ -222,7 +228,7 @@ class Table:
             new_row = self.offer(row.candidate, now)
             has_moved = new_row and new_row.lane != row.lane
             lane = self.lanes.get(row.lane)
-            if has_moved and lane and lane.cut:
+            if has_moved and lane and lane.cuts:
                 lane.reads_until_refill -= 1
 
     @property
@@ -242,25 +248,28 @@ class Table:
         rows = self._rows_by_limit.get(limit, {})
         return sum(row.candidate.tasks for key, row in rows.items() if key in self._queue)
 
-    def burst_status(self, now: float) -> BurstStatus:
-        """Return which tasks are due, in memory or among those that did not fit into it."""
+    def burst_status(self, now: float, waits_until: float) -> BurstStatus:
+        """Return which tasks are due, in memory or among those that did not fit into it.
+
+        `waits_until` is the latest start under a rate that is worth the wait.
+        """
         batches = (row.candidate for row in self.rows.values() if row.candidate.tasks)
         due_batches = [each for each in batches if each.not_before <= now or each.waits_for]
-        put_off_batches = [each for each in due_batches if self._is_put_off(each, now)]
+        put_off_batches = [each for each in due_batches if self._is_put_off(each, now, waits_until)]
         cut_opening_times = (
             lane.refill_needed_at if lane_key is WAITING else self._opens_at(lane_key)
             for lane_key, lane in self.lanes.items()
-            if lane.cut
+            if lane.cuts
         )
-        is_cut_worth_waiting_for = any(at <= self.waits_until for at in cut_opening_times)
+        is_cut_worth_waiting_for = any(at <= waits_until for at in cut_opening_times)
         return BurstStatus(
             must_go_on=len(put_off_batches) < len(due_batches) or is_cut_worth_waiting_for,
             put_off={each.entry.batch_id: each.tasks for each in put_off_batches},
         )
 
-    def _is_put_off(self, candidate: Candidate, now: float) -> bool:
+    def _is_put_off(self, candidate: Candidate, now: float, waits_until: float) -> bool:
         opens_at = candidate.not_before if candidate.waits_for else self._opens_at(candidate)
-        return self.waits_until < opens_at and now < candidate.deadline
+        return waits_until < opens_at and now < candidate.deadline
 
     def _opens_at(self, batch_or_lane: Candidate | LaneKey) -> float:
         """Return when a rate allows the next start; 0 if no rate is in the way."""
@@ -294,7 +303,7 @@ class Table:
         for lane_key, lane in tuple(self.lanes.items()):
             candidates = [row.candidate for row in due_rows.get(lane_key, ())]
             self._plan_refill(lane_key, candidates)
-            if candidates and lane.cut and lane_key is not WAITING:
+            if candidates and lane.cuts and lane_key is not WAITING:
                 candidates = lane.with_hidden_tasks(candidates)
             if lane_key is not LATE:
                 backlog += candidates
@@ -419,7 +428,7 @@ class Table:
         """
         lane_keys = [lane_key for lane_key, lane in self.lanes.items() if lane.refill_at <= now]
         if any(lane_key.limit for lane_key in lane_keys):
-            lane_keys += [key for key, lane in self.lanes.items() if key.limit and lane.cut]
+            lane_keys += [key for key, lane in self.lanes.items() if key.limit and lane.cuts]
         lane_keys = list(dict.fromkeys(lane_keys))
         end: EntrySortKey = (now, "z")
         since = end
@@ -429,7 +438,7 @@ class Table:
             # Only peers change what is kept.
             front = lane.first_position if self._roster.peers else None
             since = min(since, lane.cut or end, front or end)
-            until = max(until, end if lane.cut else lane.last_position or end)
+            until = max(until, end if lane.cuts else lane.last_position or end)
             lane.begin_refill()
         return lane_keys, since, until
 
@@ -496,7 +505,7 @@ class Table:
         queued_counts = Counter(row.lane for key, row in self.rows.items() if key in self._queue)
         for lane_key in lane_keys:
             lane = self.lanes.get(lane_key)
-            if lane and lane.cut and lane_key is not WAITING:
+            if lane and lane.cuts and lane_key is not WAITING:
                 lane.reads_until_refill = min(lane.reads_until_refill, queued_counts[lane_key])
 
 

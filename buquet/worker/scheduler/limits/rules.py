@@ -13,21 +13,32 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Collection, Mapping
+from typing import NamedTuple
 
 from buquet.core.model import Task
 from buquet.handlers.handler import Handler
 from buquet.worker.jobs import MAX_RESULT_WRITE_DELAY_SECONDS, PREFETCHED_WORK_SECONDS, Claim
 from buquet.worker.messages import Candidate, MayStartVerdict, WaitReason, is_paused
-from buquet.worker.scheduler.grants import Grants
-from buquet.worker.scheduler.ready_queue import DEADLINE_RISK_MARGIN_SECONDS, OccupiedSeconds
+from buquet.worker.scheduler.limits.grants import Grants
+from buquet.worker.scheduler.limits.usage import LocalLimit, Usage
 from buquet.worker.scheduler.roster import Roster
-from buquet.worker.scheduler.usage import LocalLimit, Usage
 
 MAX_PREFETCH_PER_THREAD = 64
 """The most tasks that a worker prefetches per thread. If it crashes, they all wait for its
 lease."""
 
+DEADLINE_RISK_MARGIN_SECONDS = 10.0
+"""A task is at risk of missing its deadline if the time left is less than this margin plus twice
+its expected wait."""
+
 _UNLIMITED = MayStartVerdict(room=math.inf)
+
+
+class OccupiedSeconds(NamedTuple):
+    """How long one task keeps others waiting: for the fleet's threads, and for its limit."""
+
+    pool: float
+    limit: float
 
 
 class Rules:
@@ -42,6 +53,8 @@ class Rules:
         self.has_fair_handler = False
         self.claims: Collection[Claim] = ()
         """The claims that run on a thread, or wait for one."""
+        self.request_seconds = 0.1 if is_remote else 0.01
+        """About how long the requests for one batch occupy a thread."""
         self._running_seconds: defaultdict[str, float] = defaultdict(float)  # by kind
         self._threads = threads
         self._is_remote = is_remote
@@ -105,7 +118,8 @@ class Rules:
     def is_limited(self, kind: str) -> bool:
         """Return whether a kind has a shared limit, or a limit per process."""
         handler = self.handlers.get(kind)
-        return bool((handler and handler.limit) or self.local_limit(kind))
+        local_limit = self.local_limit(kind) if self._local_limits else None
+        return bool((handler and handler.limit) or local_limit)
 
     def tenant_of(self, candidate: Candidate) -> str:
         """Return a batch's tenant. If its producer did not know the function, that is its type."""
@@ -122,6 +136,14 @@ class Rules:
         if not limits:
             return None
         return limits.get(kind) or limits.get(kind.partition(" ")[0])
+
+    def rate_spacing(self, kind: str) -> float:
+        """Return the seconds between two starts under a kind's slowest rate; 0 if it has none."""
+        local_limit = self.local_limit(kind)
+        handler = self.handlers.get(kind)
+        local_spacing = local_limit.spacing(duration=0) if local_limit else 0.0
+        shared_spacing = handler.limit.spacing if handler and handler.limit else 0.0
+        return max(local_spacing, shared_spacing)
 
     def is_brief(self, kind: str) -> bool:
         """Return whether tasks of a kind are known to free their thread within moments."""
@@ -172,8 +194,9 @@ class Rules:
         """Estimate for how long a task of a batch keeps the fleet, and its limit, busy."""
         kind = candidate.kind
         workers = self._roster.fleet_position(candidate.entry.task_type).size
-        request_seconds = 0.1 if self._is_remote else 0.01  # for the whole batch
-        seconds = self._expected_seconds(kind) + request_seconds / max(candidate.entry.count, 1)
+        seconds = self._expected_seconds(kind) + self.request_seconds / max(
+            candidate.entry.count, 1
+        )
         local_limit = self.local_limit(kind)
         spacing = local_limit.spacing(seconds) / workers if local_limit else 0.0
         handler = self.handlers.get(kind)
@@ -186,11 +209,18 @@ class Rules:
 
     # --- events
 
-    def set_time(self, now: float, monotonic: float, *, may_claim: bool) -> None:
-        """Set the time, and whether the worker's lease and state allow claims."""
+    def update(
+        self, now: float, monotonic: float, claims: Collection[Claim], *, may_claim: bool
+    ) -> None:
+        """Set the time, the worker's claims, and whether its lease and state allow more."""
         self._now = now
         self._monotonic = monotonic
+        self.claims = claims
         self._may_claim = may_claim
+
+    def set_pauses(self, paused_names: Collection[str]) -> None:
+        """Set the paused types, functions and queues."""
+        self.paused_names = frozenset(paused_names)
 
     def measure_running_tasks(self) -> None:
         """Note how long the running tasks have taken, since durations lag behind long tasks."""

@@ -1,0 +1,284 @@
+"""Chooses the tasks to claim in a batch, and counts them until their claims end.
+
+A claim is a write, which takes time and can lose a race. So its tasks count against threads, limits
+and their tenant before the write, or other threads would use the same room meanwhile.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Sequence
+from functools import partial
+from typing import NamedTuple
+
+from attrs import define
+
+from buquet.core.model import Task
+from buquet.worker.jobs import Claim, must_run_alone
+from buquet.worker.messages import Candidate, Reservation
+from buquet.worker.scheduler.backlog.ready_queue import Choice, MayStart, ReadyQueue
+from buquet.worker.scheduler.backlog.round_robin import RoundRobin
+from buquet.worker.scheduler.backlog.table import Table
+from buquet.worker.scheduler.choosing.old_task_quota import OldTaskQuota
+from buquet.worker.scheduler.choosing.order import Order
+from buquet.worker.scheduler.limits.grants import Grants
+from buquet.worker.scheduler.limits.rules import Rules, deadline_of
+from buquet.worker.scheduler.load import Load
+
+
+class _Request(NamedTuple):
+    """The arguments of `reserve`, with the batch's tenant."""
+
+    key: str
+    tasks: Sequence[Task]
+    limit: str
+    tenant: str
+    is_next: bool
+    ending_claims: Collection[Claim]
+    at: float
+
+
+class _Selection(NamedTuple):
+    """The tasks to claim, before anything is counted."""
+
+    tasks: list[Task]
+    is_old: bool
+    choice: Choice | None
+    """The choice of their batch, unless its read has counted that already."""
+
+
+@define(eq=False)
+class Reservations:
+    """The room that tasks take, from their choice to the end of their claims."""
+
+    _load: Load
+    _order: Order
+    _quota: OldTaskQuota
+    _table: Table
+    _queue: ReadyQueue
+    _round_robin: RoundRobin
+    _rules: Rules
+    _grants: Grants
+    _is_remote: bool
+
+    def reserve(
+        self,
+        key: str,
+        tasks: Sequence[Task],
+        limit: str = "",
+        *,
+        is_next: bool,
+        ending_claims: Collection[Claim] = (),
+        at: float | None = None,
+    ) -> Reservation:
+        """Choose tasks to claim, and reserve room for them until `settle` is called.
+
+        Args:
+            key: the key of the batch's entry.
+            tasks: its due tasks of one kind and limit key.
+            limit: that limit key, if they have a shared limit.
+            is_next: whether the batch was first when its read began. If not, it must be now.
+            ending_claims: the claims that the same write ends.
+            at: the time that the claims will carry.
+        """
+        # From here on, the batch's tasks count in place of its read.
+        self._load.end_read(key)
+        is_old = self._quota.begin_claim(key)
+        if limit:
+            self._order.wait_for_rivals_being_read(limit, tasks[0].priority)
+        row = self._table.rows.get(key)
+        tenant = row.candidate.tenant if row else ""
+        request = _Request(key, tasks, limit, tenant, is_next, ending_claims, at or self._load.now)
+        selection = self._select(request, is_old=is_old)
+        return self._take_room(request, selection) if selection else Reservation()
+
+    # --- Choosing. Nothing in this section changes the state.
+
+    def _select(self, request: _Request, *, is_old: bool) -> _Selection | None:
+        """Return the tasks to claim; None if another batch goes first, or there is no room."""
+        ending_claims = request.ending_claims
+        first_batch = None if request.is_next else self._order.first(ending_claims)
+        if first_batch and self._order.preempts(first_batch, request.key, ending_claims):
+            return None
+        if self._order.is_outranked(request.tasks[0].priority, request.limit, ending_claims):
+            return None
+        room = self._room_under_limits(request)
+        tasks = self._choose_tasks(request.tasks, request.tenant)[:room]
+        if not tasks:
+            return None
+        may_start = partial(self._order.may_start, ending_claims=ending_claims)
+        choice = None
+        if first_batch:
+            choice = self._queue.compare_with_oldest(first_batch, may_start, self._load.now)
+            is_old = choice.is_old
+        if is_old:
+            tasks = self._leave_threads_to_urgent(tasks, request.limit, may_start)
+        return _Selection(tasks, is_old, choice)
+
+    def _room_under_limits(self, request: _Request) -> int:
+        """Return how many of the tasks their limits allow."""
+        goes_before_reads = request.is_next and request.limit
+        room = self._rules.verdict(
+            request.tasks[0].kind,
+            request.limit,
+            ending_claims=request.ending_claims,
+            batches_being_read=() if goes_before_reads else self._load.batches_being_read.values(),
+            at=request.at,
+        ).room
+        if request.limit:  # never prefetched: that would waste a slot, or delay a start
+            room = min(room, max(self._load.free_threads, 0))
+        return int(min(room, len(request.tasks)))
+
+    def _choose_tasks(self, tasks: Sequence[Task], tenant: str) -> list[Task]:
+        """Choose the most urgent due tasks of a batch, as many as the threads can take.
+
+        A task whose worker has died is claimed only for a free thread, and after two deaths only if
+        no other task starts beside it. So another crash affects few tasks.
+        """
+        prefetchable_tasks: list[Task] = []
+        unprefetchable_tasks: list[Task] = []
+        is_slow = tenant and self._round_robin.is_slow(tenant, tasks[0].kind)
+        for task in sorted(tasks, key=lambda task: (deadline_of(task), task.available_at)):
+            if is_slow or self._rules.needs_free_thread(task):
+                unprefetchable_tasks.append(task)
+            else:
+                prefetchable_tasks.append(task)
+        # A large batch prefetches seconds of work, which would hold up these rivals.
+        has_rival = self._is_remote and (
+            self._order.is_reading_higher_priority(tasks[0].priority)
+            or (
+                len(tasks) > 1 and self._order.has_rival_with_small_batch(tenant, tasks[0].priority)
+            )
+        )
+        batch_size = 1 if has_rival else len(tasks)
+        free_threads = self._load.free_threads
+        if free_threads > 1 and self._round_robin.heaps:  # long tasks would keep them all for long
+            free_threads = math.ceil(free_threads / self._round_robin.count_with(tenant))
+        demand = free_threads + self._rules.prefetch_count(tasks[0].kind, batch_size)
+        chosen_tasks = prefetchable_tasks[: max(demand, 0)]
+        spare_threads = max(free_threads - len(chosen_tasks), 0)
+        ordinary_tasks = [task for task in unprefetchable_tasks if not must_run_alone(task)]
+        chosen_tasks += ordinary_tasks[:spare_threads]
+        if chosen_tasks or self._load.has_tasks_to_start:
+            return chosen_tasks
+        return [task for task in unprefetchable_tasks if must_run_alone(task)][:1]
+
+    def _leave_threads_to_urgent(
+        self, chosen_tasks: list[Task], limit: str, may_start: MayStart
+    ) -> list[Task]:
+        """Return those tasks of an old batch that may go before a waiting batch at risk."""
+        task = chosen_tasks[0]
+        urgent_batch = self._queue.first_at_risk(task.priority, may_start)
+        if urgent_batch is None or urgent_batch.deadline >= deadline_of(task):
+            return chosen_tasks
+        if not self._quota.shares_threads(urgent_batch, task.kind, limit):
+            return chosen_tasks
+        room = self._quota.claimable_old_tasks(task.kind, task.priority)
+        return chosen_tasks[: max(room, 1)]
+
+    # --- Counting
+
+    def _take_room(self, request: _Request, selection: _Selection) -> Reservation:
+        """Count the selected tasks against the threads, the order and their limits."""
+        tasks = selection.tasks
+        count = len(tasks)
+        kind = tasks[0].kind
+        limit = request.limit
+        self._load.count_reserved(count)
+        self._table.note_claim(request.key, count)
+        has_tenants = request.tenant or self._round_robin.heaps
+        if has_tenants and selection.is_old:  # tasks at risk pass the round robin
+            seconds = self._rules.request_seconds
+            self._round_robin.charge_turn(request.tenant, tasks[0].priority, kind, seconds)
+        self._round_robin.note_turn(request.tenant, kind, count)
+        if selection.is_old:
+            self._quota.count_old_reservation(count)
+        if selection.choice:
+            self._queue.note_choice(selection.choice)
+            self._quota.count_starts(count, selection.choice)
+        self._rules.count_against_local_limit(kind, count)
+        if must_run_alone(tasks[0]):
+            self._rules.run_alone(tasks[0])
+        starts = self._grants.take(limit, count, request.at) if limit else ()
+        return Reservation(
+            tasks,
+            request.key,
+            limit,
+            starts,
+            self._grants.lease_lapse_count,
+            is_limited=bool(limit) or self._rules.is_limited(kind),
+            is_old=selection.is_old,
+            tenant=request.tenant,
+        )
+
+    def settle(self, reservation: Reservation, claimed_count: int) -> None:
+        """End a reservation after its write, and free the room of the tasks left unclaimed."""
+        task = reservation.tasks[0]
+        unused_count = len(reservation.tasks) - claimed_count
+        self._load.count_reserved(-len(reservation.tasks))
+        if reservation.is_old:
+            self._quota.count_old_reservation(-len(reservation.tasks))
+        else:
+            self._quota.count_urgent_claims(claimed_count)
+        if not claimed_count:  # the write has lost a race, and tries again
+            self._rules.end_attempt(task)
+            self._order.make_lower_priorities_wait(reservation.entry_key)
+        if unused_count:
+            self._round_robin.count_claims(reservation.tenant, task.kind, -unused_count)
+            self._rules.count_against_local_limit(task.kind, -unused_count)
+        if reservation.limit:
+            self._settle_shared_limit(reservation, claimed_count)
+            self._order.reset_closed_key_reads(task.kind)
+
+    def _settle_shared_limit(self, reservation: Reservation, claimed_count: int) -> None:
+        """Refund unused slots and starts. If the key opens or closes, its batches change lanes."""
+        limit = reservation.limit
+        now = self._load.now
+        unused_count = len(reservation.tasks) - claimed_count
+        was_closed = self._grants.is_closed(limit, now)
+        if unused_count:
+            self._grants.end(limit, unused_count, now, refund=reservation.starts[claimed_count:])
+        elif reservation.starts:
+            self._grants.note_start_used(limit, reservation.starts[-1], now)
+        if was_closed != self._grants.is_closed(limit, now):
+            self._table.reclassify(limit, now)
+
+    def has_lost_slots(self, reservation: Reservation) -> bool:
+        """Return whether peers may have taken a reservation's slots, since the lease has lapsed."""
+        has_lapsed = reservation.lease_lapse_count != self._grants.lease_lapse_count
+        return bool(reservation.limit) and has_lapsed
+
+    def attempt_ended(self, claim: Claim, seconds: float) -> None:
+        """Record that an attempt is over or won't start. If it ran alone, others may start."""
+        self._rules.end_attempt(claim.task)
+        self._quota.count_time(seconds, is_old=claim.is_old)
+        has_tenants = claim.tenant or self._round_robin.heaps
+        if has_tenants and claim.started_at is not None:
+            self._round_robin.note_duration(claim.tenant, claim.kind, seconds)
+            if claim.is_old:  # tasks at risk pass the round robin
+                cost = self._cost_of_attempt(claim.kind, seconds)
+                self._round_robin.charge_attempt(
+                    claim.tenant, claim.task.priority, claim.kind, cost
+                )
+        self._round_robin.count_claims(claim.tenant, claim.kind, -1)
+
+    def _cost_of_attempt(self, kind: str, seconds: float) -> float:
+        """Return for how long an attempt has kept other tenants waiting.
+
+        While only tasks with a rate wait, that is at least the time between two starts. By thread
+        time alone, the tenant with the shortest tasks would get nearly all starts of the rate.
+        """
+        spacing = self._rules.rate_spacing(kind)
+        if spacing <= seconds or self._queue.first(self._waits_only_for_thread):
+            return seconds
+        return spacing
+
+    def _waits_only_for_thread(self, batch: Candidate) -> bool:
+        return not self._rules.rate_spacing(batch.kind) and self._order.may_start(batch)
+
+    def claim_ended(self, claim: Claim) -> None:
+        """Free the room that a claim has used under its limits."""
+        if local_limit := self._rules.local_limit(claim.kind):
+            local_limit.end()
+        if claim.limit:
+            self._grants.end(claim.limit, 1, self._load.now)

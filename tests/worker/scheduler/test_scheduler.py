@@ -1,0 +1,130 @@
+"""The scheduler alone: events go in, and decisions come out."""
+
+import ast
+import pickle
+import re
+from pathlib import Path
+
+import pytest
+
+import buquet
+from buquet.core.records import WorkerRecord
+from buquet.worker.messages import WaitReason
+from tests.worker.scheduler.driver import HELD, NEVER, NOW, OPTIONS, SPENT, Driver, task
+
+
+@pytest.mark.parametrize(
+    ("events", "kind", "key", "reason", "seconds", "expiry"),
+    [
+        ([], "plain", "", None, NEVER, "backlog"),
+        ([], "other", "", WaitReason.NO_HANDLER, NEVER, "no worker"),
+        ([("pause", "plain")], "plain", "", WaitReason.PAUSED, NEVER, "paused"),
+        ([("pause", "*")], "other", "", WaitReason.PAUSED, NEVER, "paused"),
+        ([("pause", "plain"), ("pause",)], "plain", "", None, NEVER, "backlog"),
+        ([("at", 0, False)], "plain", "", WaitReason.NOT_CLAIMING, NEVER, "backlog"),
+        ([("claim", "single")], "single", "", WaitReason.LOCAL_LIMIT, NEVER, "at its limit"),
+        ([("claim", "single"), ("finish",)], "single", "", None, NEVER, "backlog"),
+        ([("claim", "slow"), ("finish",)], "slow", "", WaitReason.LOCAL_LIMIT, 60, "at its limit"),
+        ([("claim", "slow"), ("at", 60)], "slow", "", None, NEVER, "backlog"),
+        ([("lose", "slow")], "slow", "", None, NEVER, "backlog"),
+        (
+            [("claim", "locked", "a")],
+            "locked",
+            "a",
+            WaitReason.SHARED_CONCURRENCY,
+            NEVER,
+            "at its limit",
+        ),
+        ([("claim", "locked", "a")], "locked", "b", None, NEVER, "backlog"),
+        (
+            [("ask", "locked", "a", HELD)],
+            "locked",
+            "a",
+            WaitReason.SHARED_CONCURRENCY,
+            0.25,
+            "at its limit",
+        ),
+        ([("claim", "hourly", "a")], "hourly", "a", WaitReason.SHARED_RATE, 3599, "at its limit"),
+        (
+            [("ask", "hourly", "a", SPENT)],
+            "hourly",
+            "a",
+            WaitReason.SHARED_RATE,
+            2999,
+            "at its limit",
+        ),
+        ([("ask", "hourly", "a", SPENT), ("at", 2999)], "hourly", "a", None, NEVER, "backlog"),
+        ([("lose", "hourly", "a")], "hourly", "a", None, NEVER, "backlog"),
+    ],
+)
+def test_one_verdict_decides_the_order_the_claim_and_the_reason_for_an_expiry(
+    events, kind, key, reason, seconds, expiry
+):
+    driver = Driver(*events, ("submit", kind, key and f",l={key}"), ("scan",))
+    scheduler, late = driver.scheduler, task(kind, ttl_seconds=1)
+    times = dict.fromkeys(["started_at", "heartbeat_at", "lease_expires_at"], late.created_at)
+    own = WorkerRecord(id="me", host="", pid=1, threads=2, task_types=tuple(OPTIONS), **times)
+
+    verdict = scheduler.verdict(kind, key)
+
+    assert (verdict.reason, verdict.until - NOW) == (reason, seconds)
+    assert scheduler.expiry_reasons.why_late(late, key, own, late.expires_at) == expiry
+    assert scheduler.plan().wake_at <= verdict.until
+    assert driver.order() == ([] if reason else [0])
+    assert len(scheduler.reservations.reserve("", [late], key, is_next=True).tasks) == min(
+        verdict.room, 1
+    )
+    assert not (reason and verdict.room)
+
+
+def test_queries_change_nothing():
+    driver = Driver(("claim", "slow"), ("claim", "locked", "a"), ("claim", "hourly", "b"))
+    for kind, labels in [("slow", ""), ("locked", ",l=a"), ("hourly", ",l=b"), ("plain", "")]:
+        driver.submit(kind, labels, ttl=9)
+    driver.scan()
+    driver.at(2)
+    scheduler = driver.scheduler
+    before = pickle.dumps(scheduler)
+
+    scheduler.order.first(driver.claims), scheduler.reads.next_batch(), scheduler.plan()
+    scheduler.burst_status()
+    scheduler.verdict("locked", "new"), scheduler.status(), scheduler.claim_hints()
+
+    assert pickle.dumps(scheduler) == before
+
+
+WORKER = Path(buquet.__file__).parent / "worker"
+OWN_FILES = set(WORKER.glob("scheduler/**/*.py"))
+
+
+def nodes_in(paths):
+    return [node for path in paths for node in ast.walk(ast.parse(path.read_bytes()))]
+
+
+def public_methods(subject):
+    members = vars(type(subject)).items()
+    return {name for name, member in members if callable(member) and not name.startswith("_")}
+
+
+def test_nothing_else_touches_its_state():
+    """import-linter keeps its parts private, but does not see attributes."""
+    scheduler = Driver().scheduler
+    parts = {name: part for name, part in vars(scheduler).items() if not name.startswith("_")}
+    nodes = nodes_in(set(WORKER.glob("**/*.py")) - OWN_FILES)
+    attributes = [ast.unparse(node) for node in nodes if isinstance(node, ast.Attribute)]
+
+    used = {path for text in attributes for path in re.findall(r"scheduler\.([\w.]+)", text)}
+
+    part_methods = {f"{name}.{method}" for name in parts for method in public_methods(parts[name])}
+    assert used - part_methods == public_methods(scheduler) | parts.keys()
+    assert all(len(public_methods(part)) <= 15 for part in [scheduler, *parts.values()])
+
+
+def test_each_part_writes_only_its_own_fields():
+    targets = [
+        ast.unparse(node)
+        for node in nodes_in(OWN_FILES)
+        if isinstance(getattr(node, "ctx", None), ast.Store | ast.Del)
+    ]
+
+    assert [target for target in targets if re.match(r"self\.\w+\.\w+($|[.\[])", target)] == []
