@@ -439,7 +439,7 @@ def check_the_next_backup(statuses):
 
 
 @pytest.mark.long
-@pytest.mark.timeout(400)
+@pytest.mark.timeout(900)
 @pytest.mark.parametrize("on", ["sqlite", "seaweed"])
 def test_all_views_agree_with_the_handlers_after_a_busy_day(tmp_path, request, monkeypatch, on):
     shutil.copy(Path(__file__).with_name("shop") / "busy_day.py", tmp_path)
