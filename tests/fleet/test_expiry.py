@@ -313,7 +313,8 @@ def test_tasks_expire_while_all_hooks_hang(fleet):
 @pytest.mark.parametrize(
     ("batches", "size"),
     [
-        pytest.param(100, 100, marks=LONG),
+        pytest.param(100, 5, marks=LONG),
+        pytest.param(100, 100, marks=HEAVY),
         pytest.param(600, 1, marks=LONG),
         pytest.param(10_000, 1, marks=HEAVY),
     ],
