@@ -53,7 +53,9 @@ class _Standing:
     """Its tasks that are running or claimed, and its batches that are being read."""
     claims_by_kind: defaultdict[str, int] = field(factory=lambda: defaultdict(int))
     virtual_runtimes: dict[tuple[int, str], float] = field(factory=dict)
-    """The thread time that it has had, by priority and kind: a report costs its mails nothing."""
+    """The thread time that it has had, by priority and kind: a report costs its mails little."""
+    last_costs: dict[tuple[int, str], float] = field(factory=dict)
+    """The cost of its last attempt, by priority and kind."""
     slow_kinds: set[str] = field(factory=set)
     """The kinds whose last attempt for this tenant took too long for prefetch."""
 
@@ -279,12 +281,21 @@ class RoundRobin:
         return min([self._virtual_times.get(priority, 0.0), *runtimes])
 
     def charge_attempt(self, tenant: str, priority: int, kind: str, seconds: float) -> None:
-        """Charge a tenant for the time that an attempt has had a thread."""
+        """Charge a tenant for the time that an attempt has had a thread.
+
+        Its other kinds pay too, or it would get a share for each kind. But they pay no more than
+        for an attempt of their own.
+        """
         # Its credit was bounded while the task ran. So is the charge, or a mail that has hung for
         # an hour would leave a debt, although the other tenants have had that hour too.
-        runtime = self._runtime(tenant, priority, kind) + min(seconds, MAX_LAG_SECONDS)
+        cost = min(seconds, MAX_LAG_SECONDS)
+        last_costs = self._standings[tenant].last_costs
+        last_costs[priority, kind] = cost
         max_runtime = self._virtual_times.get(priority, 0.0) + MAX_LAG_SECONDS
-        self._set_runtime(tenant, priority, kind, min(runtime, max_runtime))
+        for (its_priority, its_kind), last_cost in last_costs.items():
+            if its_priority == priority:
+                runtime = self._runtime(tenant, priority, its_kind) + min(cost, last_cost)
+                self._set_runtime(tenant, priority, its_kind, min(runtime, max_runtime))
 
     def _set_runtime(self, tenant: str, priority: int, kind: str, runtime: float) -> None:
         self._standings[tenant].virtual_runtimes[priority, kind] = runtime

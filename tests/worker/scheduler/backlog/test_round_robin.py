@@ -117,6 +117,24 @@ def test_a_tenant_owes_half_a_minute_at_most():
     assert worker.run(5, 9) == "bbbba"
 
 
+def test_a_tenant_gains_no_time_by_mixing_kinds():
+    worker = worker_with("b" * 20)
+    for kind in ["plain", "report"] * 10:
+        worker.add("a", kind)
+
+    assert worker.run(24).count("a") <= 13
+
+
+def test_a_report_costs_mails_that_have_run_one_turn():
+    worker = worker_with("ab")
+    worker.run(2)
+    worker.add("a", "report")
+    worker.run(1, 25)
+    worker.add("ab" * 10)
+
+    assert worker.run(7).count("a") == 3
+
+
 def test_a_report_costs_the_mails_of_its_tenant_nothing():
     worker = worker_with("a", "report")
     worker.add("ab" * 10)
