@@ -481,7 +481,7 @@ def test_pruning_takes_a_read_and_a_delete_for_each_batch_and_few_requests_more(
     assert Queue(store).prune(older_than=DAY).tasks == 200
 
     calls = Counter(call.op for call in store.calls)
-    assert calls == {"get": 3 + 100, "delete": 4 + 100 + 1, "list": 4, "put": 2}
+    assert calls == {"get": 3 + 100, "delete": 5 + 100 + 1, "list": 4, "put": 4}
     assert len(world.batches()) == len(young)
 
 

@@ -77,7 +77,7 @@ def test_a_crash_delays_a_wake_up_by_four_minutes_at_most(fleet, end, options, w
     # The operator dies too, and leaves the old entry behind.
     with (
         mock.patch.object(fleet.queue.ledger, "wake"),
-        mock.patch.object(fleet.queue.store, "_drops"),
+        mock.patch.object(fleet.queue.store, "_pending_deletes"),
     ):
         if end == "cancelled":
             fleet.queue.cancel(parent)
