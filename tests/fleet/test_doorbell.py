@@ -51,10 +51,8 @@ def test_a_quiet_queue_is_prompt_and_cheap(workers, a_day, hours, most):
     assert found["month"] - records <= most
 
 
-@pytest.mark.parametrize(
-    ("workers", "rate", "seconds"),
-    [(1, 5, 90), *(pytest.param(*each, marks=LONG) for each in [(4, 5, 90), (16, 5, 90)])],
-)
+@LONG
+@pytest.mark.parametrize(("workers", "rate", "seconds"), [(1, 5, 90), (4, 5, 90), (16, 5, 90)])
 def test_rings_cost_a_busy_queue_next_to_nothing(workers, rate, seconds):
     case = {"rate": rate, "seconds": seconds, "producers": 16, "lead": 45, "warm": 20}
 

@@ -184,6 +184,7 @@ def test_a_worker_that_stops_has_called_the_hook_of_each_expiry(fleet, slow_hook
 @pytest.mark.parametrize("size", [1, 100])
 @pytest.mark.parametrize("task_type", ["work", "unknown"])
 @pytest.mark.parametrize("stop_at", [2, 15, 65])
+@pytest.mark.long
 def test_a_stop_beside_a_task_and_many_late_ones_loses_no_hook(fleet, size, task_type, stop_at):
     """At first the expiry thread is alone. Later, free threads and a sweep find late tasks too."""
     items = [build.item(n, task_type, 0, {"ttl_seconds": 0.001}) for n in range(size)]

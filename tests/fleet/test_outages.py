@@ -207,6 +207,7 @@ def test_a_pause_spares_a_provider_that_refuses(fleet, workers, kind, minutes, r
 
 @on_fleets
 @pytest.mark.parametrize("minutes", [1.1, 1.4, 1.7, 2])
+@pytest.mark.long
 def test_paused_messages_go_out_soon_whenever_the_provider_recovers(fleet, workers, minutes):
     site = Site(fleet, workers, recipe(MAIL, SMS))
     site.provider.state = "refuses"
@@ -310,6 +311,7 @@ def test_the_failure_of_a_type_that_shares_a_service_makes_a_mail(fleet):
     ],
     ids=["hangs", "fails", "retries-hangs", "retries-refuses", "pauses-hangs", "pauses-refuses"],
 )
+@pytest.mark.long
 def test_doctor_names_the_type_within_two_minutes(fleet, workers, code, kind, state, warning):
     site = Site(fleet, workers, code, RETRIES=3)
     site.traffic(fleet.vary(MINUTE), 1, getattr(site, kind))
