@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from contextlib import suppress
-from pathlib import Path
+from pathlib import Path, PurePath
 from typing import Any, cast
 from urllib.parse import unquote
 
@@ -30,20 +30,26 @@ _URL_IN_TEXT = re.compile(r"(?<![\w+.-])[\w+.-]+://[^\s']*[^\s'.,?)]")
 
 def url_of(store: Store) -> str:
     """Return the URL that names a store. It may not suffice to open it: see `full_url_of`."""
-    if url := getattr(store, "unique_url", None) or getattr(store, PLUGIN_URL_ATTRIBUTE, None):
+    if url := _text_attribute(store, "unique_url") or _text_attribute(store, PLUGIN_URL_ATTRIBUTE):
         return redacted(url).rstrip("/")
     if isinstance(store, MemoryStore):
         return "memory:"
-    if (path := getattr(store, "path", None)) is not None:
+    if path := _text_attribute(store, "path"):
         return f"sqlite:///{path}"
-    if isinstance(bucket := getattr(store, "bucket", None), str):
+    if bucket := _text_attribute(store, "bucket"):
         return f"s3://{bucket}/{getattr(store, 'prefix', '')}".rstrip("/")
     return f"{type(store).__name__}:{OMISSION}"
 
 
 def full_url_of(store: Store) -> str:
     """Return the URL that opens a store again. It may hold a credential, so never show it."""
-    return getattr(store, PLUGIN_URL_ATTRIBUTE, None) or url_of(store)
+    return _text_attribute(store, PLUGIN_URL_ATTRIBUTE) or url_of(store)
+
+
+def _text_attribute(store: Store, name: str) -> str:
+    """Return an attribute if it is a string or a path. A mock or a wrapper may have every name."""
+    value = getattr(store, name, None)
+    return str(value) if isinstance(value, str | PurePath) else ""
 
 
 def redacted(url: str) -> str:

@@ -10,9 +10,9 @@ from itertools import count
 import pytest
 
 from buquet import ConfigurationError, Queue, connect
-from buquet.store import BucketStore, MemoryStore, Stored, check_deleting
+from buquet.store import BucketStore, MemoryStore, Store, Stored, check_deleting
 from buquet.store.base import commit_in_steps
-from buquet.store.names import redacted, url_of
+from buquet.store.names import full_url_of, redacted, url_of
 from buquet.testing import FakeClock
 from buquet.testing.conformance import ForkConformance, StoreConformance
 from tests.support.store_plugins import installing_plugins
@@ -64,6 +64,14 @@ def test_the_check_for_pruning_invents_no_etag():
     check_deleting(store)
 
     assert not store.list("")
+
+
+def test_a_wrapper_that_takes_every_name_for_a_method_still_works():
+    class Tracing(Store):
+        def __getattr__(self, name):
+            return lambda: None
+
+    assert url_of(Tracing()) == full_url_of(Tracing()) == "Tracing:…"
 
 
 def refuse(url, **_):
