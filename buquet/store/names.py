@@ -30,26 +30,23 @@ _URL_IN_TEXT = re.compile(r"(?<![\w+.-])[\w+.-]+://[^\s']*[^\s'.,?)]")
 
 def url_of(store: Store) -> str:
     """Return the URL that names a store. It may not suffice to open it: see `full_url_of`."""
-    if url := _text_attribute(store, "unique_url") or _text_attribute(store, PLUGIN_URL_ATTRIBUTE):
+    # The types are checked, since a mock or a wrapper may have an attribute of every name.
+    url = getattr(store, "unique_url", None) or getattr(store, PLUGIN_URL_ATTRIBUTE, None)
+    if isinstance(url, str):
         return redacted(url).rstrip("/")
     if isinstance(store, MemoryStore):
         return "memory:"
-    if path := _text_attribute(store, "path"):
+    if isinstance(path := getattr(store, "path", None), str | PurePath):
         return f"sqlite:///{path}"
-    if bucket := _text_attribute(store, "bucket"):
+    if isinstance(bucket := getattr(store, "bucket", None), str):
         return f"s3://{bucket}/{getattr(store, 'prefix', '')}".rstrip("/")
     return f"{type(store).__name__}:{OMISSION}"
 
 
 def full_url_of(store: Store) -> str:
     """Return the URL that opens a store again. It may hold a credential, so never show it."""
-    return _text_attribute(store, PLUGIN_URL_ATTRIBUTE) or url_of(store)
-
-
-def _text_attribute(store: Store, name: str) -> str:
-    """Return an attribute if it is a string or a path. A mock or a wrapper may have every name."""
-    value = getattr(store, name, None)
-    return str(value) if isinstance(value, str | PurePath) else ""
+    url = getattr(store, PLUGIN_URL_ATTRIBUTE, None)
+    return url if isinstance(url, str) else url_of(store)
 
 
 def redacted(url: str) -> str:
