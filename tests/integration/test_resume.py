@@ -91,10 +91,13 @@ def test_an_import_skips_no_step_and_repeats_only_what_it_must(tmp_path, request
         rows.kill(ISOLATE="1")
         rows.stop()
         rows.time_out()
+        seconds = 1.5
         for _ in range(30):
-            rows.run("--burst", "--max-time=1.5s", STEP="0.002")
+            rows.run("--burst", f"--max-time={seconds}s", STEP="0.002")
             if rows.next_step == 1000:
                 break
+            if not rows.steps():  # on a loaded machine, the start has taken all its time
+                seconds += 1.5
         task = queue.get(rows.id)
 
     assert (task.status, task.attempt, rows.next_step) == ("completed", 4, 1000)
