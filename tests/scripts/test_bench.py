@@ -37,6 +37,7 @@ def bench(monkeypatch: pytest.MonkeyPatch) -> Bench:
 
 
 @pytest.mark.long
+@pytest.mark.timeout(600)  # half a minute of CPU time, on cores that others share
 def test_a_group_is_measured_and_stdout_holds_json_alone(
     bench: Bench, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
