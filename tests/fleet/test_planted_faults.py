@@ -275,6 +275,12 @@ FAULTS = [
         test_round_robin.test_tenants_get_equal_time,
     ),
     noticed(
+        "a slow task among quick ones costs all its time",
+        f"{RESERVATIONS}._max_cost",
+        returns(math.inf),
+        test_tenants.test_mails_go_on_after_a_slow_task_among_quick_tenants,
+    ),
+    noticed(
         "a turn costs nothing",
         f"{ROUND_ROBIN}.RoundRobin.charge_turn",
         skip,

@@ -195,6 +195,20 @@ def test_mails_go_on_during_a_hang_and_after_it(fleet, fair):
     assert longest_wait(fleet, mails) < 10
 
 
+def test_mails_go_on_after_a_slow_task_among_quick_tenants(fleet):
+    site = Site(fleet, fair="tenant")
+    site.start(threads=4)
+    site.submit("shop", [10])
+    for customer in range(10):
+        site.submit(customer, durations(fleet, 15, takes=0.5))
+    mails = []
+    for _ in range(14):
+        mails += site.submit("shop", [0.1])
+        fleet.run(1)
+
+    assert longest_wait(fleet, mails, 5) < 4
+
+
 def site_with_reports(fleet, fair):
     """Return a site with ten busy customers, and with mails and reports that have this `fair`."""
     site = Site(fleet, fair="tenant")

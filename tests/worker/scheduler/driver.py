@@ -22,6 +22,7 @@ OPTIONS = {
     "report": {},
     "single": {"concurrency": 1},
     "slow": {"rate": "1/m"},
+    "rated": {"rate": "1/s"},
     "locked": {"limit": Limit("locked", concurrency=1)},
     "hourly": {"limit": Limit("hourly", rate="1/h")},
 }

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Sequence
 from functools import partial
+from statistics import median_low
 from typing import NamedTuple
 
 from attrs import define
@@ -60,6 +61,8 @@ class Reservations:
     _rules: Rules
     _grants: Grants
     _is_remote: bool
+    _last_attempt_ended_at: float = -math.inf
+    """In monotonic seconds. It is kept only while there are tenants."""
 
     def reserve(
         self,
@@ -248,19 +251,38 @@ class Reservations:
         has_lapsed = reservation.lease_lapse_count != self._grants.lease_lapse_count
         return bool(reservation.limit) and has_lapsed
 
-    def attempt_ended(self, claim: Claim, seconds: float) -> None:
+    def attempt_ended(self, claim: Claim, seconds: float, other_claims: Collection[Claim]) -> None:
         """Record that an attempt is over or won't start. If it ran alone, others may start."""
         self._rules.end_attempt(claim.task)
         self._quota.count_time(seconds, is_old=claim.is_old)
         has_tenants = claim.tenant or self._round_robin.heaps
         if has_tenants and claim.started_at is not None:
             self._round_robin.note_duration(claim.tenant, claim.kind, seconds)
+            ended_at = claim.started_at + seconds
             if claim.is_old:  # tasks at risk pass the round robin
-                cost = self._cost_of_attempt(claim.kind, seconds)
+                max_cost = self._max_cost(claim.tenant, other_claims, ended_at)
+                cost = self._cost_of_attempt(claim.kind, min(seconds, max_cost))
                 self._round_robin.charge_attempt(
                     claim.tenant, claim.task.priority, claim.kind, cost
                 )
+            self._last_attempt_ended_at = ended_at
         self._round_robin.count_claims(claim.tenant, claim.kind, -1)
+
+    def _max_cost(self, tenant: str, claims: Collection[Claim], now: float) -> float:
+        """Return the most that an attempt can cost: about two of the tasks that others are running.
+
+        A slow task among quick ones has held up nobody. At its full cost, its tenant's mails would
+        wait for many rounds.
+        """
+        starts = [
+            claim.started_at
+            for claim in claims
+            if claim.tenant != tenant and claim.started_at is not None
+        ]
+        # Threads with quick tasks are often between two of them.
+        usual_start = median_low(starts or [self._last_attempt_ended_at])
+        usual_seconds = 2 * max(now - usual_start, 0)  # on average, a running task is half done
+        return 2 * usual_seconds
 
     def _cost_of_attempt(self, kind: str, seconds: float) -> float:
         """Return for how long an attempt has kept other tenants waiting.
@@ -269,9 +291,9 @@ class Reservations:
         time alone, the tenant with the shortest tasks would get nearly all starts of the rate.
         """
         spacing = self._rules.rate_spacing(kind)
-        if spacing <= seconds or self._queue.first(self._waits_only_for_thread):
+        if not spacing or self._queue.first(self._waits_only_for_thread):
             return seconds
-        return spacing
+        return spacing if self._load.free_threads > 0 else max(spacing, seconds)
 
     def _waits_only_for_thread(self, batch: Candidate) -> bool:
         return not self._rules.rate_spacing(batch.kind) and self._order.may_start(batch)

@@ -15,6 +15,9 @@ cached_task = cache(task)
 class Tenants(Driver):
     """A worker whose tenants are named by one hex digit. Tasks without `fair` are the tenant -."""
 
+    seconds = 0
+    """The monotonic time. It advances only as attempts end."""
+
     def add(self, names, kind="plain", **options):
         """Queue a batch for each name."""
         for name in names:
@@ -38,11 +41,12 @@ class Tenants(Driver):
         self.scheduler.finder.entry_dropped(batch.entry.key)
         self.scheduler.reads.end([batch])
         claim = Claim(reserved.tasks[0], 0, is_old=reserved.is_old, tenant=reserved.tenant)
-        claim.started_at = 0
+        claim.started_at = self.seconds
         return claim
 
-    def end(self, claim, seconds):
-        self.scheduler.reservations.attempt_ended(claim, seconds)
+    def end(self, claim, seconds, beside=()):
+        self.seconds = (claim.started_at or 0) + seconds
+        self.scheduler.reservations.attempt_ended(claim, seconds, beside)
         self.scheduler.reservations.claim_ended(claim)
 
     def run(self, count, usual_seconds=1, **seconds):
@@ -117,6 +121,39 @@ def test_a_tenant_owes_half_a_minute_at_most():
     assert worker.run(5, 9) == "bbbba"
 
 
+@pytest.mark.parametrize(
+    ("names", "ages", "turns"),
+    [
+        ("bcd", [0.5, 0.5, 0.5], 2),
+        ("bcd", [0.5, 0.5, 3600], 2),
+        ("bcd", [0.5, 10, 10], 20),
+        ("aab", [10, 10, 0.5], 2),
+        ("b", [None], 20),
+    ],
+)
+def test_a_slow_task_costs_about_two_of_those_that_others_are_running(names, ages, turns):
+    worker = worker_with("aa" + "b" * 25)
+    others = [Claim(cached_task("plain"), 0, tenant=name * 8) for name in names]
+    for claim, age in zip(others, ages, strict=True):
+        claim.started_at = age and 20 - age
+
+    worker.end(worker.start(), 20, beside=others)
+
+    assert worker.run(22).index("a") == pytest.approx(turns, rel=0.1)  # requests cost too
+
+
+def test_a_slow_task_costs_little_although_the_other_thread_is_between_two_tasks():
+    worker = worker_with("aa" + "b" * 50)
+    slow = worker.start()
+    for _ in range(10):
+        worker.run(1, 0.1)
+        worker.seconds += 2  # for the requests
+
+    worker.end(slow, 19.1)
+
+    assert worker.run(1) == "a"
+
+
 def test_a_tenant_gains_no_time_by_mixing_kinds():
     worker = worker_with("b" * 20)
     for kind in ["plain", "report"] * 10:
@@ -169,6 +206,22 @@ def test_under_a_spent_rate_tenants_get_equal_starts():
         names += worker.run(1, a=5, b=0.1)
 
     assert names == "ababab"
+
+
+@pytest.mark.parametrize(("idle_threads", "starts"), [(1, 3), (0, 1)])
+def test_under_a_rate_long_tasks_cost_more_only_if_threads_are_short(idle_threads, starts):
+    worker = worker_with("ab" * 10, "rated")
+    names = ""
+    for minute in range(6):
+        worker.at(60 * minute)
+        claim = worker.start()
+        names += name_of(claim)
+        worker.scheduler.update(
+            NOW + 60 * minute, 0, may_claim=True, idle_threads=idle_threads, unstarted_tasks=0
+        )
+        worker.end(claim, 20 if names[-1] == "a" else 0.1)
+
+    assert names.count("a") == starts
 
 
 def test_a_rate_costs_nothing_while_tenants_compete_for_threads():
