@@ -22,7 +22,9 @@ from tests.support.s3_servers import (
     REGION,
     SECRET_KEY,
     S3Server,
+    ServerProcess,
     missing,
+    run_mortal_seaweedfs,
     run_moto,
     run_seaweedfs,
 )
@@ -137,6 +139,17 @@ def seaweed(
         pytest.skip(reason)
     with run_seaweedfs(tmp_path_factory.mktemp("seaweedfs")) as server:
         yield server
+
+
+@pytest.fixture(scope="module")
+def mortal(
+    _nothing_depends_on_this_machine: None, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[ServerProcess]:
+    """A SeaweedFS that tests may kill or suspend, if they start it again."""
+    if reason := missing("weed"):
+        pytest.skip(reason)
+    with run_mortal_seaweedfs(tmp_path_factory.mktemp("mortal")) as seaweedfs:
+        yield seaweedfs
 
 
 @pytest.fixture

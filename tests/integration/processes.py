@@ -10,6 +10,7 @@ import sqlite3
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -50,12 +51,15 @@ def end(process: subprocess.Popen[str], within: float = 30) -> str:
 
 
 def await_true(is_so: Callable[[], object], within: float = 30) -> None:
-    """Look again and again, until something is so."""
-    watch = threading.Event()
-    for _ in range(int(within / 0.02)):
+    """Look again and again, until something is so. Only the pauses count towards `within`."""
+    while within > 0:
+        begun = time.thread_time()
         if is_so():
             return
-        watch.wait(0.02)
+        # A costly look would otherwise take the CPU from the processes that it waits for.
+        pause = min(0.02 + 10 * (time.thread_time() - begun), 0.5)
+        threading.Event().wait(pause)
+        within -= pause
     raise AssertionError(f"{is_so} is still not so.")
 
 

@@ -1,8 +1,9 @@
 """One busy day of a site, after which every view must agree with the handlers' own log.
 
 A newsletter's backlog, login codes, a long import and a schedule go through two deploys, a kill
-and a backup. Meanwhile two customers import, and the mail server refuses and then hangs. Each step
-waits for a state, so a slow machine only makes the day longer.
+and a backup. Meanwhile two customers import, and the mail server refuses and then hangs. One
+request commits 200 calls, and the bucket hangs for longer than a lease. Each step waits for a
+state, and the backlogs are refilled, so a slow machine only makes the day longer.
 """
 
 import json
@@ -23,16 +24,19 @@ from uuid import uuid4
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
+from sqlalchemy.orm import Session
 
 from buquet import Worker, connect
+from buquet.contrib.sqlalchemy import submit_on_commit
 from tests.docs.reading import ROOT, python_under
 from tests.integration.processes import await_true
 from tests.support.mail_server import MailServer
 
-READERS = 1000
-ROWS = 3000
+BACKLOG = 100
+"""Fewer letters than this, or rows of a large customer, are refilled."""
+CALLS_ON_COMMIT = 200
+LEASE = 20
 LARGE_CUSTOMERS = ("Acme", "Bolt")
-CUSTOMER_ROWS = 400
 IMPORT_ROW = "recipes.import_row"
 DEFAULT_ATTEMPTS = 4
 THREADS = 8
@@ -132,35 +136,46 @@ def repeating(action, seconds):
 class Day:
     """Plays the site and its operator, and remembers what they did."""
 
-    def __init__(self, queue, stack):
+    def __init__(self, queue, stack, bucket):
         self.queue = queue
+        self.bucket = bucket
         self.stack = stack
         self.workers = {}
         self.codes = {}
         self.mails = {}
+        self.letters = []
+        self.large_rows = []
+        self.committed_ids = []
         self.small_rows = {}
         """When each row of the small customer was submitted."""
         self.mail_server = stack.enter_context(closing(MailServer()))
         Path("recipes.py").write_text(recipes_of_the_manual(self.mail_server.server_address[1]))
         # Only a producer that has the functions knows their tenants and retries.
-        Worker(queue, runpy.run_path("recipes.py", run_name="recipes")["tasks"])
+        self.recipes = runpy.run_path("recipes.py", run_name="recipes")
+        Worker(queue, self.recipes["tasks"])
         queue.on_cancelled(note_cancel)
 
     def play(self):
         self.start_worker("first")
         self.start_tail()
         self.submit_the_work()
-        with repeating(self.log_in, 0.5), repeating(self.submit_small_row, 2):
+        with (
+            repeating(self.log_in, 0.5),
+            repeating(self.submit_small_row, 2),
+            repeating(self.refill_the_backlogs, 2),
+        ):
             self.await_all_kinds_of_work("first")
             await_logged("hook expired", id=self.offer.id)
             with meanwhile(self.have_a_mail_outage):
-                self.deploy("first", "killed")
+                with meanwhile(self.commit_many_calls):
+                    self.deploy("first", "killed")
                 with meanwhile(self.back_up):
                     self.kill("killed", "third")
                 self.deploy("third", "last")
         self.queue.wait([*self.codes, *self.small_rows], timeout=PATIENCE)
-        assert len(logged("began", name="letter")) < READERS - 100, "The backlog did not last."
         self.rows_by_day = logged("began", name=IMPORT_ROW)
+        if self.bucket:
+            self.have_a_bucket_outage()
 
         self.queue.cancel_many(with_headers={"issue": "draft"})
         self.evening_at = self.queue.now()
@@ -173,16 +188,47 @@ class Day:
     def submit_the_work(self):
         queue = self.queue
         # Without a priority, a released import would wait behind the whole newsletter.
-        self.rows = queue.submit("import", {"count": ROWS}, priority=1)
-        calls = [("letter", {"reader": reader}) for reader in range(READERS)]
-        self.letters = queue.submit_many(calls, headers={"issue": "may"})
-        self.drafts = queue.submit_many(calls[:20], headers={"issue": "draft"}, delay=3600)
+        self.rows = queue.submit("import", {}, priority=1)
+        calls = [("letter", {"reader": reader}) for reader in range(20)]
+        self.drafts = queue.submit_many(calls, headers={"issue": "draft"}, delay=3600)
         self.offer = queue.submit("offer", {}, depends_on=self.rows, ttl=2)
-        self.large_rows = queue.submit_many(
+        self.refill_the_backlogs()
+
+    def refill_the_backlogs(self):
+        begun_ids = {line["id"] for line in logged("began")}
+        if sum(task.id not in begun_ids for task in self.letters) < BACKLOG:
+            calls = [("letter", {"reader": reader}) for reader in range(BACKLOG)]
+            self.letters += self.queue.submit_many(calls, headers={"issue": "may"})
+        waiting_rows = (task.input for task in self.large_rows if task.id not in begun_ids)
+        backlogs = count_by("customer_id", waiting_rows)
+        self.large_rows += self.queue.submit_many(
             (IMPORT_ROW, {"customer_id": customer, "row": row})
             for customer in LARGE_CUSTOMERS
-            for row in range(CUSTOMER_ROWS)
+            if backlogs[customer] < BACKLOG
+            for row in range(BACKLOG)
         )
+
+    def commit_many_calls(self):
+        calls = [self.recipes["import_row"].prepare("Cobb", row) for row in range(CALLS_ON_COMMIT)]
+        with Session() as session, session.begin():
+            ids = [submit_on_commit(call, session=session, queue=self.queue) for call in calls]
+        assert len(set(ids)) == CALLS_ON_COMMIT
+        self.committed_ids = ids
+
+    def have_a_bucket_outage(self):
+        """Two busy workers come back to find that the other's lease has run out."""
+        self.refill_the_backlogs()
+        self.start_worker("spare")
+        await_logged("began", worker="spare")
+        with self.bucket.suspended():
+            time.sleep(LEASE + 5)
+        back_at = time.monotonic()
+
+        def active_workers():
+            return {line["worker"] for line in logged("began") if line["at"] > back_at}
+
+        await_true(lambda: active_workers() == {"last", "spare"}, PATIENCE)
+        self.stop_worker("spare")
 
     def submit_small_row(self):
         submitted_at = time.monotonic()
@@ -274,7 +320,9 @@ class Day:
 
     def submitted(self):
         others = [self.rows, self.offer, *self.letters, *self.drafts, *self.large_rows]
-        return {task.id for task in others}.union(self.codes, self.mails, self.small_rows)
+        return {task.id for task in others}.union(
+            self.codes, self.mails, self.small_rows, self.committed_ids
+        )
 
 
 def expected_statuses(day, tasks):
@@ -302,15 +350,17 @@ def was_lost(day, task):
 def check_that_only_the_kill_repeats_work(day, tasks):
     lost = {task.id for task in tasks if was_lost(day, task)}
     assert {day.rows.id, day.held_code.id} <= lost
+    assert {task.id for task in tasks if task.lost_count} <= lost
     ends = count_by("id", logged("completed", "failed"))
     assert {task_id for task_id, count in ends.items() if count > 1} <= lost
 
     first, killed, third, last = (
-        [line["row"] for line in logged("row", worker=worker)] for worker in day.workers
+        [line["row"] for line in logged("row", worker=worker)]
+        for worker in ("first", "killed", "third", "last")
     )
     assert first + killed == list(range(killed[-1] + 1))
     assert day.published_row <= third[0] <= killed[-1] + 1
-    assert third + last == list(range(third[0], ROWS))
+    assert third + last == list(range(third[0], day.queue.get(day.rows.id).output))
     assert day.queue.get(day.rows.id).attempt == 2
 
 
@@ -343,8 +393,9 @@ def check_that_customers_take_turns(day, tasks):
     waits = [seconds_of_work_before(line) for line in day.rows_by_day if line["id"] in small_ids]
     assert max(waits) < 5, waits
     rows = count_by("customer_id", (line["input"] for line in day.rows_by_day))
+    submitted_rows = count_by("customer_id", (task.input for task in day.large_rows))
     for customer in LARGE_CUSTOMERS:
-        assert 0 < rows[customer] < CUSTOMER_ROWS, "Both imports must run all day."
+        assert 0 < rows[customer] < submitted_rows[customer], "Both imports must run all day."
 
 
 def check_the_schedule(day, tasks):
@@ -397,7 +448,7 @@ def check_the_tail(day, statuses):
     assert count_by("id", shown) == count_by("id", attempts)
 
 
-def check_hooks_and_metrics(statuses):
+def check_hooks_and_metrics(day, statuses):
     """A kill may skip hooks, and takes its worker's counters along. The others are exact."""
     hooks = logged("hook completed", "hook failed", "hook expired", "hook cancelled")
     assert set(count_by("id", hooks).values()) == {1}
@@ -406,7 +457,7 @@ def check_hooks_and_metrics(statuses):
         ended = {task_id for task_id, status in statuses.items() if status == end}
         assert count_by("id", logged(f"hook {end}")).keys() == ended
 
-    for worker in ("first", "third", "last"):
+    for worker in day.workers.keys() - {"killed"}:
         for event in ("completed", "failed", "retried"):
             attempts = logged(event, worker=worker)
             calls = logged(f"hook {event}", worker=worker)
@@ -446,13 +497,15 @@ def test_all_views_agree_with_the_handlers_after_a_busy_day(tmp_path, request, m
     monkeypatch.chdir(tmp_path)
     Path("log").touch()
     monkeypatch.setenv("BUQUET_URL", "sqlite:///queue.db")
-    if on == "seaweed":
-        server = request.getfixturevalue(on)
+    monkeypatch.setenv("LEASE", str(LEASE))
+    bucket = request.getfixturevalue("mortal") if on == "seaweed" else None
+    if bucket:
+        server = bucket.server
         monkeypatch.setenv("BUQUET_ENDPOINT_URL", server.endpoint)
         monkeypatch.setenv("BUQUET_URL", server.url())
 
     with connect() as queue, ExitStack() as stack:
-        day = Day(queue, stack)
+        day = Day(queue, stack, bucket)
         day.play()
 
         tasks = list(queue.list())
@@ -465,7 +518,7 @@ def test_all_views_agree_with_the_handlers_after_a_busy_day(tmp_path, request, m
         check_the_commands(tasks, statuses)
         check_the_next_backup(statuses)
         check_the_tail(day, statuses)
-        check_hooks_and_metrics(statuses)
+        check_hooks_and_metrics(day, statuses)
         check_the_schedule(day, tasks)
 
     if on == "sqlite":

@@ -9,7 +9,6 @@ from __future__ import annotations
 import logging
 import os
 import threading
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from datetime import timedelta
@@ -27,9 +26,7 @@ from tests.support.fault_proxy import Fault, failing
 from tests.support.s3_servers import (
     S3Server,
     ServerProcess,
-    missing,
     new_prefix,
-    run_mortal_seaweedfs,
 )
 
 pytestmark = pytest.mark.timeout(600)
@@ -72,17 +69,6 @@ WEATHERS = {
         Fault("answer, too slow", fault_proxy.stall, 0.01),
     ],
 }
-
-
-@pytest.fixture(scope="module")
-def mortal(
-    _nothing_depends_on_this_machine: None, tmp_path_factory: pytest.TempPathFactory
-) -> Iterator[ServerProcess]:
-    """A SeaweedFS that tests may kill, if they start it again."""
-    if reason := missing("weed"):
-        pytest.skip(reason)
-    with run_mortal_seaweedfs(tmp_path_factory.mktemp("mortal")) as seaweedfs:
-        yield seaweedfs
 
 
 def told(caplog: pytest.LogCaptureFixture, level: int = logging.WARNING) -> list[str]:

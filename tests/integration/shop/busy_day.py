@@ -1,7 +1,7 @@
 """The tasks of one busy day. Handlers and hooks keep a log, which owes nothing to the store.
 
-Work is slow until the file `evening` exists, so that the backlog lasts however long the day takes.
-The test writes the module `recipes`, from the manual.
+Work is slow until the file `evening` exists, and the import lasts until then, however long the
+day takes. The test writes the module `recipes`, from the manual.
 """
 
 import json
@@ -17,7 +17,7 @@ from buquet import PermanentError, Worker, connect
 
 WORKER = os.environ["WORKER"]
 
-worker = Worker(connect(), tasks, lease=10, poll_max=2, sweep_interval=2)
+worker = Worker(connect(), tasks, lease=int(os.environ["LEASE"]), poll_max=2, sweep_interval=2)
 
 
 def note(event, task, **details):
@@ -57,9 +57,10 @@ def give_rows_their_work(context):
 @tasks.task("letter")
 def send_letter(reader, context):
     work_for(1)
-    if reader % 25 == 3:
+    # Failures are far apart. A kill repeats some, and `doctor` would rightly warn of a cluster.
+    if reader % 50 == 3:
         raise PermanentError("no such mailbox")
-    if reader % 25 == 4 and context.attempt == 1:
+    if reader % 50 == 28 and context.attempt == 1:
         raise ConnectionError("try again")
 
 
@@ -71,13 +72,16 @@ def send_code(code, hangs_on=None):
 
 
 @tasks.task("import", timeout_seconds=3600)
-def import_rows(count, context):
+def import_rows(context):
     last = context.task.last_progress
-    for row in range(last.data if last else 0, count):
+    row = last.data if last else 0
+    while not Path("evening").exists():
         context.raise_if_stopping()
         work_for(0.1)
         note("row", context.task, row=row)
-        context.report_progress((row + 1) / count, data=row + 1)
+        row += 1
+        context.report_progress(0.5, data=row)
+    return row
 
 
 @tasks.periodic(every=5, priority=1, catch_up="all")
