@@ -3,6 +3,7 @@
 import os
 import subprocess
 import sys
+from contextlib import closing, nullcontext
 
 import pytest
 from django.conf import settings
@@ -111,6 +112,34 @@ def test_a_loop_over_a_cursor_can_cancel(queue, database, caller):
             queue.mark_expired(queue.submit("job").id)
 
     assert seen == [[1, 2, 3]] * 3
+
+
+@pytest.mark.parametrize("database", ["postgres"], indirect=True)
+@pytest.mark.parametrize("block", [nullcontext, transaction.atomic])
+def test_a_loop_over_streamed_rows_can_cancel(queue, database, block):
+    cancelled = []
+    queue.on_cancelled(cancelled.append)
+
+    with block("shop"), database.cursor() as cursor:
+        rows = cursor.stream("SELECT generate_series(1, 3)")
+        with closing(rows):  # or the rollback after a failure would hang
+            for _ in rows:
+                cancel_a_task(queue)
+
+    assert len(cancelled) == 3
+
+
+def test_a_save_that_fails_before_its_query_does_not_roll_back_the_hooks_caller(queue, database):
+    @queue.on_cancelled
+    def save_a_bad_value(_):
+        with transaction.mark_for_rollback_on_error("shop"):
+            raise ValueError("Field 'id' expected a number.")
+
+    with transaction.atomic("shop"):
+        save_refund(1)
+        cancel_a_task(queue)
+
+    assert refunds() == [1]
 
 
 def test_a_connection_that_only_the_hook_needed_is_closed(queue, database):

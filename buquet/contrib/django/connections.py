@@ -7,7 +7,7 @@ import os
 import sys
 import threading
 from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from itertools import count
 from typing import Any, cast
 from weakref import finalize
@@ -43,21 +43,38 @@ def ensuring_usable_connections() -> Iterator[None]:
         yield
 
 
-def guarding_hook() -> AbstractContextManager[None]:
-    """Return the context of a hook, which must not harm the code that it may interrupt.
+@contextmanager
+def guarding_hook() -> Iterator[None]:
+    """Surround a hook, which must not harm the code that it may interrupt.
 
     That code, such as a view that cancels a task, may be in a transaction or amid a cursor's rows.
-    So its connections stay open, however old they are.
+    So its connections stay open, however old they are. Nothing is sent on them before the hook's
+    first query, since a driver that streams rows would drop the rest, or hang.
     """
     if is_idle_worker_thread():
-        return ensuring_usable_connections()
+        with ensuring_usable_connections():
+            yield
+        return
     in_use = set()
-    for connection in _initialized_connections():
-        if not _is_in_transaction(connection):
-            _close_if_dropped(connection)  # or a sweeper's hooks would fail for good
-        if connection.connection is not None or connection.in_atomic_block:
-            in_use.add(connection.alias)
-    return _leaving_as_found(in_use)
+    with ExitStack() as stack:
+        for connection in _initialized_connections():
+            if not (connection.in_atomic_block or _is_in_transaction(connection)):
+                stack.enter_context(_checking_health(connection))
+            if connection.connection is not None or connection.in_atomic_block:
+                in_use.add(connection.alias)
+        with _leaving_as_found(in_use):
+            yield
+
+
+@contextmanager
+def _checking_health(connection: Any) -> Iterator[None]:
+    """Turn on `CONN_HEALTH_CHECKS`, or a sweeper's hooks would fail for good after a restart."""
+    before = connection.health_check_enabled, connection.health_check_done
+    connection.health_check_enabled, connection.health_check_done = True, False
+    try:
+        yield
+    finally:
+        connection.health_check_enabled, connection.health_check_done = before
 
 
 @contextmanager
@@ -156,12 +173,22 @@ def _in_savepoint(connection: Any) -> Iterator[None]:
     def is_open() -> bool:
         return connection.connection is not None and not connection.closed_in_transaction
 
+    def save_before_first_query(run_query: Callable[..., Any], *arguments: Any) -> Any:
+        nonlocal is_saved
+        if may_save and not is_saved and is_open():
+            is_saved = execute(ops.savepoint_create_sql)
+        return run_query(*arguments)
+
     ops = connection.ops
     may_save = connection.features.uses_savepoints and is_open() and not connection.needs_rollback
-    is_saved = may_save and execute(ops.savepoint_create_sql)
+    is_saved = False
     try:
-        yield
+        with connection.execute_wrapper(save_before_first_query):
+            yield
     finally:
+        if may_save and not is_saved and is_open() and connection.needs_rollback:
+            # A `save` has failed before its query. PostgreSQL refuses this if more has failed.
+            is_saved = execute(ops.savepoint_create_sql)
         if is_saved and is_open():
             # After an error in raw SQL, only PostgreSQL itself knows, and refuses the release.
             is_broken = connection.needs_rollback or not execute(ops.savepoint_commit_sql)
