@@ -157,15 +157,15 @@ def test_two_stores_are_not_taken_for_one_source(install, url):
     assert target.schedules.get("nightly")
 
 
-@pytest.mark.parametrize("is_from_0_7", [False, True])
-def test_the_backup_of_a_store_without_a_url_follows_its_changes(monkeypatch, is_from_0_7):
+@pytest.mark.parametrize("name_in_0_7", [None, "s3:", "s3://<Bucket: shop>/queue"])
+def test_the_backup_of_a_store_without_a_url_follows_its_changes(monkeypatch, name_in_0_7):
     source = Queue(BareStore())
     target = connect("memory:")
     source.schedules.save("nightly", "report", every=86400)
     source.pause()
     with monkeypatch.context() as patch:
-        if is_from_0_7:
-            patch.setattr("buquet.client.copy.source_name.url_of", lambda _: "s3:")
+        if name_in_0_7:
+            patch.setattr("buquet.client.copy.source_name.url_of", lambda _: name_in_0_7)
         source.copy_to(target)
     source.schedules.disable("nightly")
     source.resume()
@@ -175,6 +175,22 @@ def test_the_backup_of_a_store_without_a_url_follows_its_changes(monkeypatch, is
     assert not report.conflicts
     assert not target.paused()
     assert not target.schedules.get("nightly").is_enabled
+
+
+def test_a_read_only_store_without_a_url_is_copied(monkeypatch, caplog):
+    source = Queue(BareStore())
+    target = connect("memory:")
+    task = source.submit("report")
+
+    def refuse(*_, **__):
+        raise PermissionError
+
+    monkeypatch.setattr(source.store, "put", refuse)
+
+    source.copy_to(target)
+
+    assert target.get(task.id).status == "pending"
+    assert "can't keep a name" in caplog.text
 
 
 @pytest.mark.parametrize("url", ["bare://host/a", "bare://ann:pw@host/a"])

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import logging
+import re
 import secrets
 
-from buquet.errors import StoreAccessDenied, StoreRefused
+from buquet.errors import StoreUnavailable
 from buquet.store import Store
 from buquet.store.names import OMISSION, url_of
 
@@ -15,6 +16,8 @@ NAME_KEY = "locks/name"
 """The random name of a store that its URL does not tell from others. Copies leave it behind."""
 
 _RANDOM_NAME_PREFIX = "store:"
+
+_URL_OF_A_BUCKET = re.compile(r"s3://[\w.:-]+(/|$)")
 
 
 def name_source(store: Store, *, may_write: bool) -> str:
@@ -28,7 +31,9 @@ def name_source(store: Store, *, may_write: bool) -> str:
     try:
         if may_write:
             store.put(NAME_KEY, name.encode(), if_absent=True)
-    except (StoreAccessDenied, StoreRefused) as error:
+    except StoreUnavailable:
+        raise  # the next try may store the name
+    except Exception as error:  # noqa: BLE001 -- a read-only store of a user's may raise anything
         logger.warning(
             "The source can't keep a name, so the next copy will not recognize it, and will take "
             "its changed schedules for conflicts. Give the store a unique_url. %s",
@@ -39,6 +44,6 @@ def name_source(store: Store, *, may_write: bool) -> str:
 
 def is_same_source(recorded_name: str, name: str) -> bool:
     """Return whether the record of a copy is of the source that has this name."""
-    # Up to 0.7, all stores without a URL were called so. Their backups must go on.
-    was_unnamed = recorded_name == "s3:" or recorded_name.startswith("s3:///")
+    # Up to 0.7, any other store was called like "s3:" or "s3://<Bucket>". Its backups must go on.
+    was_unnamed = recorded_name.startswith("s3:") and not _URL_OF_A_BUCKET.match(recorded_name)
     return recorded_name == name or (was_unnamed and name.startswith(_RANDOM_NAME_PREFIX))
