@@ -119,7 +119,7 @@ lint: $(READY) ## Check format, lint, layers and types
 	$(BIN)/mypy
 
 .PHONY: check
-check: lint test test-long test-heavy main-job ## Run everything that must pass before a change goes in
+check: lint test test-long test-heavy main-job ## Run the checks and tests, the heavy ones too
 
 .PHONY: clean
 clean: ## Remove everything that the other commands created

@@ -287,8 +287,8 @@ class Reservations:
     def _cost_of_attempt(self, kind: str, seconds: float) -> float:
         """Return for how long an attempt has kept other tenants waiting.
 
-        While only tasks with a rate wait, that is at least the time between two starts. By thread
-        time alone, the tenant with the shortest tasks would get nearly all starts of the rate.
+        While only tasks with a rate wait, that is the time between two starts, or more if no thread
+        is free. By thread time alone, the tenant with the shortest tasks would get most starts.
         """
         spacing = self._rules.rate_spacing(kind)
         if not spacing or self._queue.first(self._waits_only_for_thread):
