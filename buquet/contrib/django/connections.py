@@ -163,6 +163,7 @@ def _in_savepoint(connection: Any) -> Iterator[None]:
     `assertNumQueries`, and make `atomic(durable=True)` in a task fail.
     """
     name = f"buquet_{next(_savepoint_numbers)}"
+    is_saved = False
 
     def execute(sql_for: Callable[[str], str]) -> bool:
         with suppress(connection.Database.Error), closing(connection.connection.cursor()) as cursor:
@@ -181,7 +182,6 @@ def _in_savepoint(connection: Any) -> Iterator[None]:
 
     ops = connection.ops
     may_save = connection.features.uses_savepoints and is_open() and not connection.needs_rollback
-    is_saved = False
     try:
         with connection.execute_wrapper(save_before_first_query):
             yield
