@@ -491,7 +491,7 @@ def test_pruning_takes_no_more_memory_for_many_batches_than_for_few() -> None:
     for batches in (PAGE, 3 * PAGE):
         world = World()
         queue = world.queue()
-        queue.submit_many([("ok", number) for number in range(3 * batches)], batch_size=3)
+        queue.submit_many([("ok", number) for number in range(batches)], batch_size=1)
         queue.cancel_by_type("ok")
         world.clock.advance(days=2)
         tracemalloc.start()

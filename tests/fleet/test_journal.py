@@ -9,6 +9,7 @@ from buquet.store import journal
 from buquet.testing import FakeClock
 from tests.fleet.fleet import PRICES, new_fleet, without_journal
 from tests.support.bucket import Bucket, assert_same_tasks
+from tests.support.marks import heavy
 
 LONG = pytest.mark.long
 BACKLOG = 1000
@@ -43,11 +44,11 @@ def run_traffic_as_0_6(*workload):
         (1, 0.5, 0.25),
         (1, 5, 0.25),
         (1, BACKLOG, 8),
-        (4, 0.2, 0.25),
+        heavy(4, 0.2, 0.25),
         (4, 1.16, 0.25),
         (4, 2, 1),
         (4, BACKLOG, 1),
-        (8, 5, 8),
+        heavy(8, 5, 8),
         (16, 5, 0.25),
     ],
 )
@@ -127,7 +128,7 @@ def test_lists_have_the_last_tasks_of_killed_workers_and_of_batches_that_have_pa
 
 
 @LONG
-@pytest.mark.parametrize(("batch_size", "is_growing"), [(1, False), (1, True), (10, False)])
+@pytest.mark.parametrize(("batch_size", "is_growing"), [heavy(1, False), (1, True), (10, False)])
 def test_the_last_fifty_beside_a_backlog_of_ten_thousand(batch_size, is_growing):
     with new_fleet() as fleet:
         for _ in range(10_000 // batch_size):

@@ -16,6 +16,7 @@ from buquet.cli.commands.outage_checks import check_outcomes, check_threads
 from tests.docs.reading import ROOT, python_under
 from tests.fleet.fleet import Remote
 from tests.simulation.engine import Process
+from tests.support.marks import heavy
 
 MINUTE = 60
 PAGE = ROOT / "docs/outages.md"
@@ -37,8 +38,8 @@ def reminder(to):
     deliver(to, "Your order", "It is waiting for you.")
 """
 
-heavy = partial(pytest.param, marks=pytest.mark.heavy)
 on_fleets = pytest.mark.parametrize("workers", [1, 4])
+on_fleets_at_length = pytest.mark.parametrize("workers", [1, heavy(4)])
 
 
 def recipe(*titles):
@@ -175,7 +176,7 @@ class Site:
 
 
 @pytest.mark.long
-@on_fleets
+@on_fleets_at_length
 def test_no_mail_fails_in_half_an_hour_of_refusals(fleet, workers):
     site = Site(fleet, workers, recipe(MAIL))
     site.provider.state = "refuses"
@@ -219,7 +220,7 @@ def test_paused_messages_go_out_soon_whenever_the_provider_recovers(fleet, worke
 
 
 @pytest.mark.long
-@on_fleets
+@on_fleets_at_length
 @pytest.mark.parametrize(("kind", "minutes"), [("mail", 6), ("sms", 3), heavy("mail", 15)])
 def test_all_codes_start_while_the_provider_hangs(fleet, workers, kind, minutes):
     site = Site(fleet, workers, recipe(MAIL, SMS))

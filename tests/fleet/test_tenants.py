@@ -46,7 +46,7 @@ BACKLOGS = [
     case(LONG, imports=5, size=20, takes=60, batch_size=10),
     case(LONG, imports=300, size=2, table=400),
     case(LONG, workers=4, size=800, table=200),
-    case(LONG, workers=4, imports=5, size=600, batch_size=100),
+    case(HEAVY, workers=4, imports=5, size=600, batch_size=100),
     case(LONG, workers=4, imports=20, size=50, table=400),
     case(LONG, workers=4, imports=20, size=8, takes=60, small_load=0.1),
     case(LONG, workers=4, imports=5, size=50, takes=20, small_size=3, small_load=0.1),

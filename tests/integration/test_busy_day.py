@@ -31,6 +31,7 @@ from buquet.contrib.sqlalchemy import submit_on_commit
 from tests.docs.reading import ROOT, python_under
 from tests.integration.processes import await_true
 from tests.support.mail_server import MailServer
+from tests.support.marks import heavy
 
 BACKLOG = 100
 """Fewer letters than this, or rows of a large customer, are refilled."""
@@ -157,8 +158,10 @@ class Day:
 
     def play(self):
         self.start_worker("first")
-        self.start_tail()
         self.submit_the_work()
+        if self.bucket:
+            self.have_a_bucket_outage()
+        self.start_tail()  # it would not outlast the outage
         with (
             repeating(self.log_in, 0.5),
             repeating(self.submit_small_row, 2),
@@ -174,8 +177,6 @@ class Day:
                 self.deploy("third", "last")
         self.queue.wait([*self.codes, *self.small_rows], timeout=PATIENCE)
         self.rows_by_day = logged("began", name=IMPORT_ROW)
-        if self.bucket:
-            self.have_a_bucket_outage()
 
         self.queue.cancel_many(with_headers={"issue": "draft"})
         self.evening_at = self.queue.now()
@@ -217,6 +218,8 @@ class Day:
 
     def have_a_bucket_outage(self):
         """Two busy workers come back to find that the other's lease has run out."""
+        await_logged("row", worker="first")
+        await_logged("hook expired", id=self.offer.id)
         self.refill_the_backlogs()
         self.start_worker("spare")
         await_logged("began", worker="spare")
@@ -227,7 +230,7 @@ class Day:
         def active_workers():
             return {line["worker"] for line in logged("began") if line["at"] > back_at}
 
-        await_true(lambda: active_workers() == {"last", "spare"}, PATIENCE)
+        await_true(lambda: active_workers() == {"first", "spare"}, PATIENCE)
         self.stop_worker("spare")
 
     def submit_small_row(self):
@@ -491,7 +494,7 @@ def check_the_next_backup(statuses):
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("on", ["sqlite", "seaweed"])
+@pytest.mark.parametrize("on", [heavy("sqlite"), "seaweed"])
 def test_all_views_agree_with_the_handlers_after_a_busy_day(tmp_path, request, monkeypatch, on):
     shutil.copy(Path(__file__).with_name("shop") / "busy_day.py", tmp_path)
     monkeypatch.chdir(tmp_path)

@@ -25,6 +25,7 @@ import pytest
 from buquet import Sweeper, Worker, connect
 from tests.docs.reading import ROOT, blocks
 from tests.integration.processes import REPO, await_true, is_gone
+from tests.support.marks import heavy
 from tests.support.s3_servers import free_ports
 
 pytestmark = pytest.mark.long
@@ -208,8 +209,15 @@ class Server:
         print((self._folder / "log").read_text())  # noqa: T201 -- shown if the test fails
 
 
-@pytest.mark.parametrize("store", ["sqlite", "seaweed"])
-@pytest.mark.parametrize("name", HOSTS)
+def hosts_and_stores():
+    """Yield all pairs. On S3, CI takes the ways in which a client is forked or patched."""
+    for name in HOSTS:
+        yield name, "sqlite"
+        is_special = any(word in name for word in ("preload", "master", "gevent"))
+        yield (name, "seaweed") if is_special else heavy(name, "seaweed")
+
+
+@pytest.mark.parametrize(("name", "store"), list(hosts_and_stores()))
 def test_each_answered_submit_ends_once(name, store, request, tmp_path):
     host = HOSTS[name]
     if host.command.startswith("uwsgi"):

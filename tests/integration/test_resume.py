@@ -6,6 +6,7 @@ import pytest
 
 from buquet import RetryPolicy, connect
 from tests.integration.processes import await_true, end, worker_process
+from tests.support.marks import heavy
 
 APP = """
 import os, time
@@ -76,7 +77,7 @@ class Import:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("on", ["sqlite", "seaweed"])
+@pytest.mark.parametrize("on", ["sqlite", heavy("seaweed")])
 def test_an_import_skips_no_step_and_repeats_only_what_it_must(tmp_path, request, monkeypatch, on):
     (tmp_path / "app.py").write_text(APP)
     monkeypatch.setenv("BUQUET_URL", f"sqlite:///{tmp_path}/queue.db")

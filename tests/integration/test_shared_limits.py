@@ -8,6 +8,7 @@ import pytest
 
 from buquet import connect
 from tests.integration.processes import await_true, worker_process
+from tests.support.marks import heavy
 
 APP = """
 import fcntl, os, signal, time
@@ -37,7 +38,7 @@ WORKER = "worker = Worker(connect(), tasks, lease=timedelta(seconds=12))"
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("on", ["sqlite", "seaweed"])
+@pytest.mark.parametrize("on", [heavy("sqlite"), "seaweed"])
 def test_no_limit_is_exceeded_and_the_slots_of_the_dead_come_free(tmp_path, request, on):
     (tmp_path / "app.py").write_text(APP + WORKER)
     place, options = {"BUQUET_URL": f"sqlite:///{tmp_path}/queue.db"}, {}

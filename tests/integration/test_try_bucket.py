@@ -18,6 +18,7 @@ from scripts.try_bucket.cleanup import remove_all
 from scripts.try_bucket.trial import Trial
 from tests.integration.processes import await_true
 from tests.security import guarded
+from tests.support.marks import heavy
 from tests.support.proxy import Proxy
 from tests.support.s3_servers import missing, new_prefix, run_minio
 
@@ -92,6 +93,7 @@ def test_seaweedfs_passes_and_other_objects_stay(seaweed):
     assert re.search(r"idle worker \d+ ms .* 2 PUT, 1 GET for a lone submit", row)
 
 
+@pytest.mark.heavy
 def test_the_two_gaps_of_minio_are_named_and_no_version_is_left(versioned_minio):
     with among_others(versioned_minio) as url:
         done = run(versioned_minio, url)
@@ -190,7 +192,7 @@ def test_a_store_that_fails_only_some_races_fails_even_with_assertions_off(moto)
 @pytest.mark.parametrize(
     ("number", "busy_with"),
     [
-        (signal.SIGINT, "soak/workers/"),
+        heavy(signal.SIGINT, "soak/workers/"),
         (signal.SIGTERM, "conformance/"),
         (signal.SIGHUP, "conformance/"),
     ],

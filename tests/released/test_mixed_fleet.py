@@ -17,6 +17,7 @@ from buquet.testing import FakeClock
 from tests.integration.processes import await_true, worker_process
 from tests.released.code import ROOT, released_package
 from tests.support.helpers import World
+from tests.support.marks import heavy
 
 LARGE = "x" * 70_000
 
@@ -247,7 +248,7 @@ def submit():
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("on", ["sqlite", "seaweed"])
+@pytest.mark.parametrize("on", ["sqlite", heavy("seaweed")])
 def test_workers_of_0_2_and_new_ones_share_limits(python, tmp_path, request, on):
     (tmp_path / "app.py").write_text(LIMITED_APP)
     place, options = {"BUQUET_URL": f"sqlite:///{tmp_path}/queue.db"}, {}

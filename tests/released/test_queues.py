@@ -26,6 +26,7 @@ from buquet.store.sqlite import SqliteStore
 from tests.released import RELEASES, restore, typed_app
 from tests.released.snapshots import LARGE, load, plain, without_additions
 from tests.support.helpers import work
+from tests.support.marks import heavy
 
 since_format_2 = pytest.mark.parametrize("release", RELEASES[1:])
 since_format_3 = pytest.mark.parametrize("release", RELEASES[2:])
@@ -39,8 +40,13 @@ STORES = ["memory", "sqlite", "seaweed"]
 
 
 def on_stores(stores, releases=RELEASES, also=()):
-    # A server is costly, and the queue of 0.7 has all that the one of 0.6 has, in the same format.
-    pairs = [pair for pair in product(releases, stores) if pair != ("390e16cd", "seaweed")]
+    # A server is costly, so there CI takes only the last release of each format.
+    pairs = [
+        heavy(release, store)
+        if store == "seaweed" and release in RELEASES[2:-1]
+        else (release, store)
+        for release, store in product(releases, stores)
+    ]
     return pytest.mark.parametrize(("release", "old"), [*pairs, *also], indirect=["old"])
 
 

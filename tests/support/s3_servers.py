@@ -178,6 +178,7 @@ def _minio(port: int, *_: int) -> list[str]:
 SETTINGS = {
     "AWS_ACCESS_KEY_ID": ACCESS_KEY,
     "AWS_SECRET_ACCESS_KEY": SECRET_KEY,
+    "GOGC": "400",  # the tests are short of CPU time, and not of memory
     "MINIO_ROOT_USER": ACCESS_KEY,
     "MINIO_ROOT_PASSWORD": SECRET_KEY,
     "MINIO_BROWSER": "off",  # its console listens on all interfaces
