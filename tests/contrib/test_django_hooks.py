@@ -12,6 +12,7 @@ from django.test import override_settings
 from django.test.utils import CaptureQueriesContext
 
 from buquet.contrib.django import get_queue
+from buquet.contrib.django.connections import ensuring_usable_connections
 from buquet.contrib.django.worker import make_worker
 from buquet.events.hooks import as_worker_thread
 from tests.support.postgres import running_postgres
@@ -127,6 +128,21 @@ def test_a_loop_over_streamed_rows_can_cancel(queue, database, block):
                 cancel_a_task(queue)
 
     assert len(cancelled) == 3
+
+
+@pytest.mark.parametrize("database", ["postgres"], indirect=True)
+def test_a_task_that_begins_with_a_failing_copy_leaves_its_tests_transaction_usable(database):
+    @ensuring_usable_connections()
+    def import_refunds():
+        with database.cursor() as cursor, cursor.copy("COPY refund FROM STDIN") as copy:
+            copy.write_row([1])
+
+    with transaction.atomic("shop"):
+        save_refund(1)
+        with pytest.raises(database.Database.IntegrityError):
+            import_refunds()
+
+        assert refunds() == [1]
 
 
 def test_a_save_that_fails_before_its_query_does_not_roll_back_the_hooks_caller(queue, database):

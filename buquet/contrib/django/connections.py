@@ -39,7 +39,7 @@ def ensuring_usable_connections() -> Iterator[None]:
         if connection.alias not in in_use:
             _close_if_obsolete(connection)
             _close_if_dropped(connection)
-    with _leaving_as_found(in_use):
+    with _leaving_as_found(in_use, is_lazy=False):
         yield
 
 
@@ -62,7 +62,7 @@ def guarding_hook() -> Iterator[None]:
                 stack.enter_context(_checking_health(connection))
             if connection.connection is not None or connection.in_atomic_block:
                 in_use.add(connection.alias)
-        with _leaving_as_found(in_use):
+        with _leaving_as_found(in_use, is_lazy=True):
             yield
 
 
@@ -78,7 +78,7 @@ def _checking_health(connection: Any) -> Iterator[None]:
 
 
 @contextmanager
-def _leaving_as_found(in_use: Collection[str]) -> Iterator[None]:
+def _leaving_as_found(in_use: Collection[str], *, is_lazy: bool) -> Iterator[None]:
     """Protect the tenant, and the transactions of the aliases in use. Tidy up other connections."""
     _check_async_connections()
     try:
@@ -87,7 +87,7 @@ def _leaving_as_found(in_use: Collection[str]) -> Iterator[None]:
                 stack.enter_context(_own_thread_for_coroutines())
             for alias in in_use:
                 if _is_in_transaction(connections[alias]):
-                    stack.enter_context(_in_savepoint(connections[alias]))
+                    stack.enter_context(_in_savepoint(connections[alias], is_lazy=is_lazy))
             yield
     finally:
         for connection in _initialized_connections():
@@ -155,46 +155,72 @@ def _own_thread_for_coroutines() -> Iterator[None]:
 
 
 @contextmanager
-def _in_savepoint(connection: Any) -> Iterator[None]:
+def _in_savepoint(connection: Any, *, is_lazy: bool) -> Iterator[None]:
     """Run the block in a savepoint, and roll back to it if the block breaks the transaction.
 
     The transaction belongs to a hook's caller or to a surrounding test, which goes on using it.
     Django's `atomic` does not fit: it would roll back after any exception, count in
     `assertNumQueries`, and make `atomic(durable=True)` in a task fail.
+
+    A lazy savepoint waits for the first query. Django reports no `copy` or `callproc` as a query.
     """
-    name = f"buquet_{next(_savepoint_numbers)}"
-    is_saved = False
+    if not connection.features.uses_savepoints or connection.needs_rollback:
+        yield
+        return
+    savepoint = _Savepoint(connection)
 
-    def execute(sql_for: Callable[[str], str]) -> bool:
-        with suppress(connection.Database.Error), closing(connection.connection.cursor()) as cursor:
-            cursor.execute(sql_for(name))
-            return True
-        return False
-
-    def is_open() -> bool:
-        return connection.connection is not None and not connection.closed_in_transaction
-
-    def save_before_first_query(run_query: Callable[..., Any], *arguments: Any) -> Any:
-        nonlocal is_saved
-        if may_save and not is_saved and is_open():
-            is_saved = execute(ops.savepoint_create_sql)
+    def create_before_query(run_query: Callable[..., Any], *arguments: Any) -> Any:
+        savepoint.create()
         return run_query(*arguments)
 
-    ops = connection.ops
-    may_save = connection.features.uses_savepoints and is_open() and not connection.needs_rollback
     try:
-        with connection.execute_wrapper(save_before_first_query):
+        if is_lazy:
+            with connection.execute_wrapper(create_before_query):
+                yield
+        else:
+            savepoint.create()
             yield
     finally:
-        if may_save and not is_saved and is_open() and connection.needs_rollback:
-            # A `save` has failed before its query. PostgreSQL refuses this if more has failed.
-            is_saved = execute(ops.savepoint_create_sql)
-        if is_saved and is_open():
-            # After an error in raw SQL, only PostgreSQL itself knows, and refuses the release.
-            is_broken = connection.needs_rollback or not execute(ops.savepoint_commit_sql)
-            if is_broken and execute(ops.savepoint_rollback_sql):
-                execute(ops.savepoint_commit_sql)
-                _resume_after_rollback(connection)
+        savepoint.end()
+
+
+class _Savepoint:
+    """A savepoint whose statements bypass Django."""
+
+    def __init__(self, connection: Any) -> None:
+        self._connection = connection
+        self._name = f"buquet_{next(_savepoint_numbers)}"
+        self._exists = False
+
+    def create(self) -> None:
+        """Create the savepoint, unless it exists."""
+        if not self._exists:
+            self._exists = self._execute(self._connection.ops.savepoint_create_sql)
+
+    def end(self) -> None:
+        """Release the savepoint. If the transaction is broken, roll back to it first."""
+        connection = self._connection
+        ops = connection.ops
+        if connection.needs_rollback:
+            # A `save` may have failed before its query. PostgreSQL refuses this if more has failed.
+            self.create()
+        if not self._exists:
+            return
+        # After an error in raw SQL, only PostgreSQL itself knows, and refuses the release.
+        is_broken = connection.needs_rollback or not self._execute(ops.savepoint_commit_sql)
+        if is_broken and self._execute(ops.savepoint_rollback_sql):
+            self._execute(ops.savepoint_commit_sql)
+            _resume_after_rollback(connection)
+
+    def _execute(self, sql_for: Callable[[str], str]) -> bool:
+        """Run a statement for this savepoint, and return whether it succeeded."""
+        connection = self._connection
+        if connection.connection is None or connection.closed_in_transaction:
+            return False
+        with suppress(connection.Database.Error), closing(connection.connection.cursor()) as cursor:
+            cursor.execute(sql_for(self._name))
+            return True
+        return False
 
 
 def _resume_after_rollback(connection: Any) -> None:
