@@ -177,19 +177,25 @@ def test_the_backup_of_a_store_without_a_url_follows_its_changes(monkeypatch, na
     assert not target.schedules.get("nightly").is_enabled
 
 
-def test_a_read_only_store_without_a_url_is_copied(monkeypatch, caplog):
+def test_the_backup_of_a_read_only_store_without_a_url_follows_its_changes(monkeypatch, caplog):
     source = Queue(BareStore())
     target = connect("memory:")
-    task = source.submit("report")
+    source.schedules.save("nightly", "report", every=86400)
 
     def refuse(*_, **__):
         raise PermissionError
 
-    monkeypatch.setattr(source.store, "put", refuse)
+    def back_up(**options):
+        with monkeypatch.context() as patch:
+            patch.setattr(source.store, "put", refuse)
+            return source.copy_to(target, **options)
 
-    source.copy_to(target)
+    back_up()
+    source.schedules.disable("nightly")
 
-    assert target.get(task.id).status == "pending"
+    assert not back_up(dry_run=True).conflicts
+    assert not back_up().conflicts
+    assert not target.schedules.get("nightly").is_enabled
     assert "can't keep a name" in caplog.text
 
 

@@ -17,6 +17,9 @@ NAME_KEY = "locks/name"
 
 _RANDOM_NAME_PREFIX = "store:"
 
+_NAMELESS = _RANDOM_NAME_PREFIX
+"""Stands for any store that keeps no name. Under a new name, each backup would find conflicts."""
+
 _URL_OF_A_BUCKET = re.compile(r"s3://[\w.:-]+(/|$)")
 
 
@@ -27,18 +30,20 @@ def name_source(store: Store, *, may_write: bool) -> str:
         return url
     if stored := store.get(NAME_KEY):
         return _RANDOM_NAME_PREFIX + stored.body.decode(errors="replace")
+    if not may_write:
+        return _NAMELESS
     name = secrets.token_hex(16)
     try:
-        if may_write:
-            store.put(NAME_KEY, name.encode(), if_absent=True)
+        store.put(NAME_KEY, name.encode(), if_absent=True)
     except StoreUnavailable:
         raise  # the next try may store the name
     except Exception as error:  # noqa: BLE001 -- a read-only store of a user's may raise anything
         logger.warning(
-            "The source can't keep a name, so the next copy will not recognize it, and will take "
-            "its changed schedules for conflicts. Give the store a unique_url. %s",
+            "The source can't keep a name, so a copy of another such store to the same target "
+            "would replace its schedules and pauses there. Give the store a unique_url. %s",
             error,
         )
+        return _NAMELESS
     return _RANDOM_NAME_PREFIX + name
 
 
