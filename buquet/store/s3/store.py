@@ -279,7 +279,7 @@ class S3Store(BucketStore):
             raise to_store_error(error, classify(error), self._describe(), "a client") from error
         return super()._start_retry_timer()
 
-    def _send(
+    def _request_once(
         self, operation: str, params: dict[str, Any], timer: RetryTimer, *, can_resend: bool
     ) -> Any:
         response = self._client.send(operation, params, timer.timeout(), can_resend=can_resend)
@@ -304,7 +304,7 @@ class S3Store(BucketStore):
         unclear: type[StoreUnclear] | None = None
         while True:
             try:
-                return self._send(operation, params, timer, can_resend=can_resend)
+                return self._request_once(operation, params, timer, can_resend=can_resend)
             except StoreError as error:  # malformed credentials: the next call may find others
                 self._client.renew_credentials()
                 if unclear:
