@@ -5,6 +5,8 @@ Django, its outbox and SQLAlchemy all use `store_calls`.
 
 from __future__ import annotations
 
+import os
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager, suppress
@@ -36,8 +38,15 @@ one thread may rely on their order."""
 MAX_CALLS_UNDER_WAY = 16
 """How many calls of a larger commit are stored at a time."""
 
+MAX_CALLS_IN_PROCESS = 64
+"""While a process has so many calls under way, each commit stores only one at a time. Otherwise the
+calls of many requests would wait for the CPU until `give_up_after` is over, and be lost."""
+
 Finish = Callable[[], None]
 """Waits until a call is stored, and does the rest of its work in the caller's thread."""
+
+_under_way_by_pid: defaultdict[int, set[Call]] = defaultdict(set)
+"""The calls of all large commits, by process: a forked child would never finish its parent's."""
 
 
 class Call(Protocol):
@@ -89,22 +98,29 @@ def _store_in_parallel(calls: Sequence[Call]) -> None:
     unstarted_count = len(calls)
     window: dict[Call, frozenset[str]] = {}  # the first unfinished calls, with their batches
     under_way: dict[Call, Finish] = {}
+    in_process = _under_way_by_pid[os.getpid()]
     try:
         while unstarted_count or under_way:
             for call in islice(upcoming, MAX_CALLS_UNDER_WAY - len(window)):
                 window[call] = call.batch_ids
             for call in _unblocked_calls(window):
+                if under_way and len(in_process) >= MAX_CALLS_IN_PROCESS:
+                    break
                 if call not in under_way:
+                    in_process.add(call)
                     unstarted_count -= 1
                     under_way[call] = call.start(partial(_read_facts, call.queue, unstarted_count))
             oldest = next(iter(under_way))
             del window[oldest]
             under_way.pop(oldest)()
+            in_process.discard(oldest)
     except Exception:
         for finish in under_way.values():  # or nobody could say whether these calls are stored
             with suppress(Exception):
                 finish()
         raise
+    finally:
+        in_process.difference_update(calls)
 
 
 def _unblocked_calls(window: dict[Call, frozenset[str]]) -> Iterator[Call]:

@@ -4,11 +4,12 @@ import json
 import logging
 import random
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from itertools import count
 from types import SimpleNamespace
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 from django.db import transaction
@@ -25,6 +26,7 @@ from buquet import (
     UnknownDependency,
     connect,
 )
+from buquet.client import on_commit
 from buquet.client.on_commit import MAX_CALLS_IN_ORDER, MAX_CALLS_UNDER_WAY
 from buquet.contrib import sqlalchemy
 from buquet.contrib.django import callbacks, compat, get_queue, queues, submit_on_commit
@@ -172,6 +174,48 @@ def test_a_call_that_waits_for_its_dependency_holds_up_no_other(site):
     with site.atomic():
         for number in range(0, 20, 2):
             site.submit(number + 1, depends_on=site.submit(number))
+
+    assert stored_numbers() == list(range(20))
+
+
+@only("sqlalchemy")
+def test_the_large_commits_of_many_requests_share_one_limit(site, monkeypatch):
+    requests, limit = 6, on_commit.MAX_CALLS_IN_PROCESS
+    start, started, held = on_commit.DirectCall.start, [], []
+    is_waiting, may_finish = threading.Semaphore(0), threading.Event()
+
+    def start_and_hold(call, read_facts):
+        started.append(call)
+        finish = start(call, read_facts)
+
+        def finish_later():
+            is_waiting.release()
+            may_finish.wait(20)
+            finish()
+
+        return finish_later
+
+    monkeypatch.setattr(on_commit.DirectCall, "start", start_and_hold)
+    with ThreadPoolExecutor(requests) as pool:
+        for _ in range(requests):
+            pool.submit(commit_calls, SqlAlchemySite(), 20)
+            assert is_waiting.acquire(timeout=20)
+            held.append(len(started))
+        may_finish.set()
+
+    assert held[-3:] == [limit, limit + 1, limit + 2]
+    assert len(stored_numbers()) == 20 * requests
+
+
+def test_failed_commits_do_not_use_up_that_limit(site):
+    store = get_queue().store
+    store.before_commit = Mock(side_effect=StoreUnavailable)
+    for _ in range(5):
+        with suppress(StoreUnavailable):
+            commit_calls(site, 20)
+    store.hold_until_under_way(MAX_CALLS_UNDER_WAY)
+
+    commit_calls(site, 20)
 
     assert stored_numbers() == list(range(20))
 
