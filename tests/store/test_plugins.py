@@ -6,10 +6,11 @@ import sys
 import traceback
 from datetime import timedelta
 from itertools import count
+from unittest.mock import Mock
 
 import pytest
 
-from buquet import ConfigurationError, Queue, connect
+from buquet import ConfigurationError, Queue, StoreUnavailable, connect
 from buquet.store import BucketStore, MemoryStore, Store, Stored, check_deleting
 from buquet.store.base import commit_in_steps
 from buquet.store.names import full_url_of, redacted, url_of
@@ -177,17 +178,15 @@ def test_the_backup_of_a_store_without_a_url_follows_its_changes(monkeypatch, na
     assert not target.schedules.get("nightly").is_enabled
 
 
-def test_the_backup_of_a_read_only_store_without_a_url_follows_its_changes(monkeypatch, caplog):
+@pytest.mark.parametrize("refusal", [PermissionError, StoreUnavailable, None])
+def test_the_backup_of_a_read_only_store_follows_its_changes(monkeypatch, caplog, refusal):
     source = Queue(BareStore())
     target = connect("memory:")
     source.schedules.save("nightly", "report", every=86400)
 
-    def refuse(*_, **__):
-        raise PermissionError
-
     def back_up(**options):
         with monkeypatch.context() as patch:
-            patch.setattr(source.store, "put", refuse)
+            patch.setattr(source.store, "put", Mock(side_effect=refusal))
             return source.copy_to(target, **options)
 
     back_up()
@@ -197,6 +196,10 @@ def test_the_backup_of_a_read_only_store_without_a_url_follows_its_changes(monke
     assert not back_up().conflicts
     assert not target.schedules.get("nightly").is_enabled
     assert "can't keep a name" in caplog.text
+
+    source.schedules.enable("nightly")
+
+    assert not source.copy_to(target).conflicts  # the refusal was temporary
 
 
 @pytest.mark.parametrize("url", ["bare://host/a", "bare://ann:pw@host/a"])

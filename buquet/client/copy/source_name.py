@@ -5,8 +5,8 @@ from __future__ import annotations
 import logging
 import re
 import secrets
+from contextlib import suppress
 
-from buquet.errors import StoreUnavailable
 from buquet.store import Store
 from buquet.store.names import OMISSION, url_of
 
@@ -28,27 +28,22 @@ def name_source(store: Store, *, may_write: bool) -> str:
     url = url_of(store)
     if OMISSION not in url:
         return url
+    if may_write and not store.get(NAME_KEY):
+        with suppress(Exception):  # a read-only store of a user's may raise anything, or nothing
+            store.put(NAME_KEY, secrets.token_hex(16).encode(), if_absent=True)
     if stored := store.get(NAME_KEY):
         return _RANDOM_NAME_PREFIX + stored.body.decode(errors="replace")
-    if not may_write:
-        return _NAMELESS
-    name = secrets.token_hex(16)
-    try:
-        store.put(NAME_KEY, name.encode(), if_absent=True)
-    except StoreUnavailable:
-        raise  # the next try may store the name
-    except Exception as error:  # noqa: BLE001 -- a read-only store of a user's may raise anything
+    if may_write:
         logger.warning(
-            "The source can't keep a name, so a copy of another such store to the same target "
-            "would replace its schedules and pauses there. Give the store a unique_url. %s",
-            error,
+            "The source can't keep a name, so a copy of another unnamed store to the same target "
+            "would replace its schedules and pauses there. Give the store a unique_url."
         )
-        return _NAMELESS
-    return _RANDOM_NAME_PREFIX + name
+    return _NAMELESS
 
 
 def is_same_source(recorded_name: str, name: str) -> bool:
     """Return whether the record of a copy is of the source that has this name."""
     # Up to 0.7, any other store was called like "s3:" or "s3://<Bucket>". Its backups must go on.
-    was_unnamed = recorded_name.startswith("s3:") and not _URL_OF_A_BUCKET.match(recorded_name)
+    is_old_name = recorded_name.startswith("s3:") and not _URL_OF_A_BUCKET.match(recorded_name)
+    was_unnamed = is_old_name or recorded_name == _NAMELESS
     return recorded_name == name or (was_unnamed and name.startswith(_RANDOM_NAME_PREFIX))
