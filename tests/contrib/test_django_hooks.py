@@ -81,15 +81,22 @@ def test_a_hooks_database_error_does_not_roll_back_its_caller(queue, database, e
     assert len(counted) == 2  # a site's `assertNumQueries` sees no savepoint
 
 
-def test_a_hook_leaves_a_transaction_without_autocommit_intact(queue, database):
-    queue.on_cancelled(lambda task: save_refund(1))
+@pytest.mark.parametrize("commits", [False, True])
+def test_a_hook_shares_a_transaction_without_autocommit(queue, database, commits):
+    @queue.on_cancelled
+    def refund(_):
+        save_refund(2)
+        if commits:
+            database.commit()
+
     database.set_autocommit(False)
     save_refund(1)
 
     cancel_a_task(queue)
+    save_refund(3)
     database.commit()
 
-    assert refunds() == [1]
+    assert refunds() == [1, 2, 3]
 
 
 @pytest.mark.parametrize("caller", ["script", "hook of a sweeper"])

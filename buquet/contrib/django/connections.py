@@ -86,7 +86,9 @@ def _leaving_as_found(in_use: Collection[str], *, is_lazy: bool) -> Iterator[Non
             if "django_tenants" in sys.modules:
                 stack.enter_context(_own_thread_for_coroutines())
             for alias in in_use:
-                if _is_in_transaction(connections[alias]):
+                # Outside `atomic`, the block may commit. On PostgreSQL, releasing the savepoint
+                # would then abort the next transaction.
+                if connections[alias].in_atomic_block:
                     stack.enter_context(_in_savepoint(connections[alias], is_lazy=is_lazy))
             yield
     finally:
