@@ -158,8 +158,11 @@ def test_two_stores_are_not_taken_for_one_source(install, url):
     assert target.schedules.get("nightly")
 
 
-@pytest.mark.parametrize("name_in_0_7", [None, "s3:", "s3://<Bucket: shop>/queue"])
-def test_the_backup_of_a_store_without_a_url_follows_its_changes(monkeypatch, name_in_0_7):
+@pytest.mark.parametrize(
+    ("name_in_0_7", "new_url"),
+    [(None, None), ("s3:", None), ("s3://<Bucket: shop>/queue", None), ("s3:", "bare://shop")],
+)
+def test_the_backup_of_a_store_without_a_url_follows_its_changes(monkeypatch, name_in_0_7, new_url):
     source = Queue(BareStore())
     target = connect("memory:")
     source.schedules.save("nightly", "report", every=86400)
@@ -170,6 +173,7 @@ def test_the_backup_of_a_store_without_a_url_follows_its_changes(monkeypatch, na
         source.copy_to(target)
     source.schedules.disable("nightly")
     source.resume()
+    source.store.unique_url = new_url
 
     report = source.copy_to(target)
 

@@ -35,7 +35,7 @@ def name_source(store: Store, *, may_write: bool) -> str:
         return _RANDOM_NAME_PREFIX + stored.body.decode(errors="replace")
     if may_write:
         logger.warning(
-            "The source can't keep a name, so a copy of another unnamed store to the same target "
+            "The source can't keep a name, so a copy of another custom store to the same target "
             "would replace its schedules and pauses there. Give the store a unique_url."
         )
     return _NAMELESS
@@ -46,4 +46,5 @@ def is_same_source(recorded_name: str, name: str) -> bool:
     # Up to 0.7, any other store was called like "s3:" or "s3://<Bucket>". Its backups must go on.
     is_old_name = recorded_name.startswith("s3:") and not _URL_OF_A_BUCKET.match(recorded_name)
     was_unnamed = is_old_name or recorded_name == _NAMELESS
-    return recorded_name == name or (was_unnamed and name.startswith(_RANDOM_NAME_PREFIX))
+    is_built_in = name.startswith(("s3:", "sqlite:", "memory:"))
+    return recorded_name == name or (was_unnamed and not is_built_in)
