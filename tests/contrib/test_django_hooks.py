@@ -99,6 +99,18 @@ def test_a_hook_shares_a_transaction_without_autocommit(queue, database, commits
     assert refunds() == [1, 2, 3]
 
 
+def test_a_hook_may_begin_the_transaction_of_a_site_without_autocommit(queue, database):
+    queue.on_cancelled(lambda task: save_refund(1))
+    database.close()
+    database.settings_dict["AUTOCOMMIT"] = False
+
+    cancel_a_task(queue)
+    save_refund(2)
+    database.commit()
+
+    assert refunds() == [1, 2]
+
+
 @pytest.mark.parametrize("caller", ["script", "hook of a sweeper"])
 def test_a_loop_over_a_cursor_can_cancel(queue, database, caller):
     make_worker()

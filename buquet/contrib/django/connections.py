@@ -55,7 +55,9 @@ def guarding_hook() -> Iterator[None]:
         with ensuring_usable_connections():
             yield
         return
-    in_use = set()
+    # Without autocommit, the hook's first query may begin the transaction that its caller commits.
+    databases = connections.settings.items()
+    in_use = {alias for alias, database in databases if not database.get("AUTOCOMMIT", True)}
     with ExitStack() as stack:
         for connection in _initialized_connections():
             if not (connection.in_atomic_block or _is_in_transaction(connection)):
