@@ -3,12 +3,13 @@
 import atexit
 import io
 import os
+import shutil
 import subprocess
 import sys
 import zipfile
 from functools import cache
 from pathlib import Path
-from tempfile import TemporaryDirectory
+from tempfile import TemporaryDirectory, mkdtemp
 
 import pytest
 
@@ -30,9 +31,11 @@ def unpack(commit, folder):
 @cache
 def _unpacked(commit):
     """Once for all tests, so that its modules are compiled only once."""
-    folder = TemporaryDirectory(prefix=f"buquet-{commit}-")
-    atexit.register(folder.cleanup)
-    return unpack(commit, folder.name)
+    # On Python 3.13, a forked `Process` drops its exit handlers, and would thereby delete a
+    # `TemporaryDirectory`.
+    folder = mkdtemp(prefix=f"buquet-{commit}-")
+    atexit.register(shutil.rmtree, folder)
+    return unpack(commit, folder)
 
 
 def released_package(commit):
