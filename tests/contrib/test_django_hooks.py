@@ -111,6 +111,38 @@ def test_a_hook_may_begin_the_transaction_of_a_site_without_autocommit(queue, da
     assert refunds() == [1, 2]
 
 
+def test_a_sweepers_hook_leaves_no_transaction_open_without_autocommit(queue, database):
+    make_worker()  # as the commands that sweep do
+    queue.on_expired(lambda task: refunds())
+    database.close()
+    database.settings_dict["AUTOCOMMIT"] = False
+
+    queue.mark_expired(queue.submit("job").id)
+
+    assert database.connection is None
+
+
+@pytest.mark.parametrize("database", ["postgres"], indirect=True)
+@pytest.mark.parametrize("max_age", [0, None])
+def test_a_sweepers_hooks_outlast_failures_without_autocommit(queue, database, postgres, max_age):
+    make_worker()
+    database.close()
+    database.settings_dict.update(AUTOCOMMIT=False, CONN_MAX_AGE=max_age)
+    refunds()  # as a site may do on import
+
+    @queue.on_expired
+    def refund(task):
+        save_refund(task.input)
+        database.commit()
+
+    for number in (1, 1, 2):
+        queue.mark_expired(queue.submit("job", number).id)
+    postgres.control("restart")
+    queue.mark_expired(queue.submit("job", 3).id)
+
+    assert refunds() == [1, 2, 3]
+
+
 @pytest.mark.parametrize("caller", ["script", "hook of a sweeper"])
 def test_a_loop_over_a_cursor_can_cancel(queue, database, caller):
     make_worker()

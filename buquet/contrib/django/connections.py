@@ -69,6 +69,28 @@ def guarding_hook() -> Iterator[None]:
 
 
 @contextmanager
+def renewing_connections_without_autocommit() -> Iterator[None]:
+    """Surround a hook in a process that works or sweeps, where no caller ends its transaction.
+
+    That transaction would keep its locks. After one database error, all later hooks would fail.
+    """
+    for connection in _connections_without_autocommit():
+        _close_if_obsolete(connection)
+        _close_if_dropped(connection)
+    try:
+        yield
+    finally:
+        for connection in _connections_without_autocommit():
+            _close_if_obsolete(connection)
+
+
+def _connections_without_autocommit() -> Iterator[Any]:
+    for connection in _initialized_connections():
+        if not (connection.settings_dict["AUTOCOMMIT"] or connection.in_atomic_block):
+            yield connection
+
+
+@contextmanager
 def _checking_health(connection: Any) -> Iterator[None]:
     """Turn on `CONN_HEALTH_CHECKS`, or a sweeper's hooks would fail for good after a restart."""
     before = connection.health_check_enabled, connection.health_check_done
@@ -228,8 +250,7 @@ class _Savepoint:
 
 
 def _resume_after_rollback(connection: Any) -> None:
-    if connection.in_atomic_block:
-        connection.set_rollback(False)
+    connection.set_rollback(False)
     if hasattr(connection, "set_tenant"):
         # The rollback may have undone a `SET search_path` that django-tenants would not repeat.
         connection.set_tenant(*_tenant_of(connection))

@@ -24,7 +24,11 @@ from buquet.client.registry import Registry
 from buquet.client.schedule_sync import OwnerAndSchedules
 from buquet.client.schedules import Periodic
 from buquet.contrib.django import queues
-from buquet.contrib.django.connections import ensuring_usable_connections, warn_of_unfit_databases
+from buquet.contrib.django.connections import (
+    ensuring_usable_connections,
+    renewing_connections_without_autocommit,
+    warn_of_unfit_databases,
+)
 from buquet.contrib.django.loading import load_site
 from buquet.contrib.django.outbox import table
 from buquet.contrib.django.outbox.backlog import Backlog
@@ -97,6 +101,8 @@ def _make_site_worker(
     served = _WorkerRegistry(queue, queue_names)
     worker = SiteWorker(queue, served, queue_names=queue_names, **settings)
     worker.middleware(_run_like_a_request)
+    if renewing_connections_without_autocommit not in queue.hooks.contexts:
+        queue.hooks.contexts.append(renewing_connections_without_autocommit)
     if HAS_DJANGO_TASKS:
         from buquet.contrib.django import handlers  # noqa: PLC0415 -- it needs django.tasks
 
