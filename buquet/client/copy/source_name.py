@@ -28,15 +28,18 @@ def name_source(store: Store, *, may_write: bool) -> str:
     url = url_of(store)
     if OMISSION not in url:
         return url
-    if may_write and not store.get(NAME_KEY):
+    stored = store.get(NAME_KEY)
+    if may_write and not stored:
         with suppress(Exception):  # a read-only store of a user's may raise anything, or nothing
             store.put(NAME_KEY, secrets.token_hex(16).encode(), if_absent=True)
-    if stored := store.get(NAME_KEY):
+        stored = store.get(NAME_KEY)  # another copy may have written first
+    if stored:
         return _RANDOM_NAME_PREFIX + stored.body.decode(errors="replace")
     if may_write:
         logger.warning(
             "The source can't keep a name, so a copy of another custom store to the same target "
-            "would replace its schedules and pauses there. Give the store a unique_url."
+            "would replace its schedules and pauses there. Give the store a unique_url "
+            "without a user or a query."
         )
     return _NAMELESS
 
