@@ -14,6 +14,7 @@ from attrs import define, field
 from buquet import Registry, RetryableError, RetryPolicy, Worker, connect
 from buquet.testing import FakeClock
 from tests.contract.ways import over
+from tests.support.marks import heavy
 
 TYPES = ("a", "b", "c")
 BACKOFF = RetryPolicy(initial_seconds=10)
@@ -182,7 +183,7 @@ def test_all_modes_agree(seed, tmp_path):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", range(4, 40))
+@pytest.mark.parametrize("seed", [*range(4, 20), *map(heavy, range(20, 40))])
 def test_all_modes_agree_on_more_programs(seed, tmp_path):
     check(seed, tmp_path)
 

@@ -60,18 +60,20 @@ def over(declare=DECLARE, submit=SUBMIT, run=("drain",)):
     """Run a scenario with enough apps that any two of these ways meet.
 
     The quick tests take each way once, in pairs that differ from scenario to scenario. The other
-    apps are long, and so are the isolated ones, which start processes.
+    apps are long. Isolated apps start processes, so all but two of a scenario's are heavy.
     """
     apps = _covering([ways for ways in product(declare, submit, run) if _exists(*ways)], 2)
 
     def parametrize(scenario):
         in_process = [ways for ways in apps if "isolated" not in ways]
-        random.Random(scenario.__name__).shuffle(in_process)
-        quick = _covering(in_process, 1)
-        params = [
-            pytest.param(ways, id="-".join(ways), marks=[] if ways in quick else pytest.mark.long)
-            for ways in apps
-        ]
+        isolated = [ways for ways in apps if "isolated" in ways]
+        chance = random.Random(scenario.__name__)
+        chance.shuffle(in_process)
+        chance.shuffle(isolated)
+        marks = dict.fromkeys(apps, pytest.mark.long)
+        marks |= dict.fromkeys(_covering(in_process, 1), ())
+        marks |= dict.fromkeys(isolated[2:], pytest.mark.heavy)
+        params = [pytest.param(ways, id="-".join(ways), marks=marks[ways]) for ways in apps]
         return pytest.mark.parametrize("app", params, indirect=True)(scenario)
 
     return parametrize

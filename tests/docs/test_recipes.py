@@ -17,6 +17,7 @@ from buquet.testing import FakeClock
 from tests.docs.reading import ROOT, blocks_in
 from tests.support.bucket import Bucket
 from tests.support.helpers import wait_until
+from tests.support.marks import heavy
 
 PAGE = (ROOT / "docs/recipes.md").read_text("utf-8")
 OPENING, *RECIPES = PAGE.split("\n## ")
@@ -80,7 +81,7 @@ def test_a_user_sees_own_tasks_that_are_unfinished_or_recent(follow):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("row", range(3))
+@pytest.mark.parametrize("row", [0, 1, heavy(2)])
 def test_a_list_of_own_tasks_costs_what_the_table_says(follow, row):
     line = re.findall(r"^\| \d.*", PAGE, re.MULTILINE)[row]
     *counts, dollars = re.findall(r"[\d.]+", line.replace(",", ""))

@@ -7,6 +7,7 @@ import pytest
 
 from buquet.sweeper import blocked
 from tests.fleet.fleet import MONTH, PRICES
+from tests.support.marks import heavy
 
 LATER = timedelta(days=3)
 MANY = 2 * blocked.MAX_BLOCKED_TO_REREAD_ALL
@@ -122,7 +123,9 @@ def test_blocked_tasks_expire_on_time(fleet):
 
 
 @long
-@pytest.mark.parametrize(("workers", "gets", "seconds"), [(1, 8, 28), (4, 10, 12), (16, 20, 8)])
+@pytest.mark.parametrize(
+    ("workers", "gets", "seconds"), [(1, 8, 28), (4, 10, 12), heavy(16, 20, 8)]
+)
 def test_a_join_of_single_tasks_starts_soon_after_few_reads(
     fleet, workers, gets, seconds, record_property
 ):

@@ -23,8 +23,8 @@ def without_records(found):
         (4, 5, 0.25, 30),
         pytest.param(16, 5, 0.25, 60, marks=LONG),
         pytest.param(16, 5, 8, 60, marks=LONG),
-        pytest.param(7, 3, 1, 120, marks=LONG),
-        pytest.param(16, 40, 0.25, 20, marks=LONG),
+        pytest.param(7, 3, 1, 120, marks=HEAVY),
+        pytest.param(16, 40, 0.25, 20, marks=HEAVY),
         pytest.param(64, 40, 0.25, 20, marks=HEAVY),
     ],
 )
@@ -62,7 +62,7 @@ def test_workers_divide_a_backlog(workers, tasks):
 
 @pytest.mark.parametrize(
     ("workers", "batches", "takes", "most"),
-    [(1, 3, 0.25, 2), pytest.param(16, 30, 1, 3, marks=LONG)],
+    [(1, 3, 0.25, 2), pytest.param(16, 30, 1, 3, marks=HEAVY)],
 )
 def test_the_tasks_of_a_batch_share_writes(workers, batches, takes, most):
     found = measure(workers, batches=batches, takes=takes)

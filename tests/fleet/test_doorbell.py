@@ -42,7 +42,7 @@ def test_an_idle_month(workers, poll_max, most):
 @LONG
 @pytest.mark.parametrize(
     ("workers", "a_day", "hours", "most"),
-    [(1, 1000, 4, 7.2), heavy(4, 1000, 2, 11), (1, 10_000, 1, 16)],
+    [heavy(1, 1000, 4, 7.2), heavy(4, 1000, 2, 11), (1, 10_000, 1, 16)],
 )
 def test_a_quiet_queue_is_prompt_and_cheap(workers, a_day, hours, most):
     found = measure(workers, rate=a_day / DAY, seconds=hours * 3600, producers=1)
@@ -54,7 +54,9 @@ def test_a_quiet_queue_is_prompt_and_cheap(workers, a_day, hours, most):
 
 
 @LONG
-@pytest.mark.parametrize(("workers", "rate", "seconds"), [(1, 5, 90), heavy(4, 5, 90), (16, 5, 90)])
+@pytest.mark.parametrize(
+    ("workers", "rate", "seconds"), [(1, 5, 90), heavy(4, 5, 90), heavy(16, 5, 90)]
+)
 def test_rings_cost_a_busy_queue_next_to_nothing(workers, rate, seconds):
     case = {"rate": rate, "seconds": seconds, "producers": 16, "lead": 45, "warm": 20}
 
@@ -69,7 +71,7 @@ def test_rings_cost_a_busy_queue_next_to_nothing(workers, rate, seconds):
     [
         (1, 5, 60, {"doorbell": False}),
         heavy(1, 1, 400, {"doorbell": False}),
-        (4, 1, 400, {"doorbell": False}),
+        heavy(4, 1, 400, {"doorbell": False}),
         (4, 5, 60, {"denied": ["get", "put"], "producers": 16}),
         heavy(1, 5, 60, {"denied": ["get"]}),
         (4, 5, 60, {"denied": ["get"]}),

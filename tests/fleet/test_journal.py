@@ -41,12 +41,12 @@ def run_traffic_as_0_6(*workload):
 @pytest.mark.parametrize(
     ("workers", "rate", "takes"),
     [
-        (1, 0.5, 0.25),
+        heavy(1, 0.5, 0.25),
         (1, 5, 0.25),
-        (1, BACKLOG, 8),
+        heavy(1, BACKLOG, 8),
         heavy(4, 0.2, 0.25),
         (4, 1.16, 0.25),
-        (4, 2, 1),
+        heavy(4, 2, 1),
         (4, BACKLOG, 1),
         heavy(8, 5, 8),
         (16, 5, 0.25),

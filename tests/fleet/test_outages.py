@@ -299,7 +299,7 @@ def test_the_failure_of_a_type_that_shares_a_service_makes_a_mail(fleet):
     assert text.startswith("receipt has failed")
 
 
-@on_fleets
+@on_fleets_at_length
 @pytest.mark.parametrize(
     ("code", "kind", "state", "warning"),
     [

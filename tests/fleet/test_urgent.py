@@ -77,12 +77,12 @@ def test_the_ideal_queue_takes_the_earliest_deadline_and_interrupts_nothing():
 
 
 def backlogs():
-    """Yield all cases. CI takes a third, with one kind of deadline for each backlog."""
+    """Yield all cases. CI takes one kind of deadline for each backlog but the slowest."""
     deadlines = ["none", "equal", "mixed"]
     cases = product((1, 4), (1, 20, 60, 300), (1, 20))
     for number, (workers, takes, batch) in enumerate(cases):
         for own in deadlines:
-            mark = LONG if own == deadlines[number % 3] else HEAVY
+            mark = LONG if own == deadlines[number % 3] and takes < 300 else HEAVY
             is_quick = (workers, takes, batch, own) == (1, 20, 1, "none")
             yield pytest.param(workers, takes, batch, own, marks=() if is_quick else mark)
 
@@ -159,10 +159,8 @@ def test_a_backlog_that_runs_by_deadline_is_owed_no_further_thread(fleet):
     ("threads", "old", "urgent", "batch"),
     [
         (2, 1, 8, 1),
-        *(
-            pytest.param(*each, marks=LONG)
-            for each in [(8, 2, 8, 1), (8, 10, 1, 1), (8, 1, 1, 50), (5, 2, 8, 1)]
-        ),
+        pytest.param(8, 2, 8, 1, marks=HEAVY),
+        *(pytest.param(*each, marks=LONG) for each in [(8, 10, 1, 1), (8, 1, 1, 50), (5, 2, 8, 1)]),
     ],
 )
 def test_old_tasks_keep_a_quarter_of_the_threads(fleet, threads, old, urgent, batch):

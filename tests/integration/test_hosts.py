@@ -213,7 +213,7 @@ def hosts_and_stores():
     """Yield all pairs. On S3, CI takes the ways in which a client is forked or patched."""
     for name in HOSTS:
         yield name, "sqlite"
-        is_special = any(word in name for word in ("preload", "master", "gevent"))
+        is_special = name.endswith(("gthread-preload", "gevent-preload", "master"))
         yield (name, "seaweed") if is_special else heavy(name, "seaweed")
 
 

@@ -66,7 +66,7 @@ def python(tmp_path):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("on", ["sqlite", "seaweed"])
+@pytest.mark.parametrize("on", ["sqlite", heavy("seaweed")])
 def test_a_mixed_fleet_runs_each_task_once(versions, python, tmp_path, request, on):
     (old, new), options = versions, {}
     if on == "seaweed":
