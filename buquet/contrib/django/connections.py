@@ -70,9 +70,10 @@ def guarding_hook() -> Iterator[None]:
 
 @contextmanager
 def renewing_connections_without_autocommit() -> Iterator[None]:
-    """Surround a hook in a process that works or sweeps, where no caller ends its transaction.
+    """Close such connections around a hook if they are old or broken, as Django does for a request.
 
-    That transaction would keep its locks. After one database error, all later hooks would fail.
+    In a process that works or sweeps, no caller ends a hook's transaction. After one database
+    error, all later hooks would fail.
     """
     for connection in _connections_without_autocommit():
         _close_if_obsolete(connection)
