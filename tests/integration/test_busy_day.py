@@ -226,11 +226,18 @@ class Day:
         with self.bucket.suspended():
             time.sleep(LEASE + 5)
         back_at = time.monotonic()
+        resumed_at = self.queue.now()
+
+        def tasks_claimed_before(moment):
+            return {task.id for task in self.queue.list("running") if task.started_at < moment}
 
         def active_workers():
             return {line["worker"] for line in logged("began") if line["at"] > back_at}
 
         await_true(lambda: active_workers() == {"first", "spare"}, PATIENCE)
+        # A claim may have reached the bucket without a response. If its worker stopped before it
+        # has found that claim, the task would lose an attempt.
+        await_true(lambda: tasks_claimed_before(resumed_at) == {self.rows.id}, PATIENCE)
         self.stop_worker("spare")
 
     def submit_small_row(self):
