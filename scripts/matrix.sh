@@ -12,14 +12,10 @@ if command -v pyenv >/dev/null; then # have it offer all that it has, not only t
     export PYENV_VERSION
 fi
 
-# The environment that runs most of `make test`. The others run the parts below.
-newest=3.14-6.1
-# The omitted tests mostly count requests, which no version of Python changes.
-newest_tests=(tests --ignore=tests/{fleet,protocol,client/query})
-# Django and Flask, and the code that depends most on the version of Python.
+# Django and Flask, the manual, and the code that depends most on the version of Python.
 django_tests=(
-    tests/{contract,contrib,core,concurrency,values,worker/isolation,process}
-    tests/{test_clock,client/test_registry}.py
+    tests/{contract,contrib,core,concurrency,docs,handlers,values,worker/isolation,process}
+    tests/{test_clock,test_lazy_loading,client/test_registry,released/test_pickles}.py
     tests/store/{test_interrupted,sqlite/test_sqlite}.py
     tests/worker/test_{error_reports,timeouts,watchdog}.py
 )
@@ -66,7 +62,6 @@ for name; do
     echo "--- $name"
     python=${name%%-*} versions=${name#*-} tests=("${django_tests[@]}")
     [[ $versions == lowest ]] && tests=("${lowest_tests[@]}")
-    [[ $name == "$newest" ]] && tests=("${newest_tests[@]}")
     if ! "python$python" -c ''; then
         failed+=("$name: python$python is not installed")
         continue

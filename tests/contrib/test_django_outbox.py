@@ -34,6 +34,7 @@ from tests.contrib.django_site.settings import BACKEND
 from tests.contrib.django_site.shop.tasks import add, thumbnail
 from tests.released.code import ROOT, released_package
 from tests.support.mariadb import running_mariadb
+from tests.support.marks import heavy
 from tests.support.postgres import running_postgres
 
 HOUR = timedelta(hours=1)
@@ -670,7 +671,8 @@ with connection.execute_wrapper(watch):
         (["after INSERT"], []),
         (["after COMMIT"], [1, 2, 3]),
         (["after DELETE"], [1, 2, 3]),
-        (["before DELETE", "after DELETE"] * 2 + ["before DELETE"], [1, 2, 3]),
+        (["before DELETE"], [1, 2, 3]),
+        heavy(["before DELETE", "after DELETE"] * 2 + ["before DELETE"], [1, 2, 3]),
     ],
 )
 def test_a_kill_neither_loses_nor_repeats_a_task(site, steps, stored, monkeypatch):

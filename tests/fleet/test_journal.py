@@ -128,7 +128,9 @@ def test_lists_have_the_last_tasks_of_killed_workers_and_of_batches_that_have_pa
 
 
 @LONG
-@pytest.mark.parametrize(("batch_size", "is_growing"), [heavy(1, False), (1, True), (10, False)])
+@pytest.mark.parametrize(
+    ("batch_size", "is_growing"), [heavy(1, False), (1, True), heavy(10, False)]
+)
 def test_the_last_fifty_beside_a_backlog_of_ten_thousand(batch_size, is_growing):
     with new_fleet() as fleet:
         for _ in range(10_000 // batch_size):

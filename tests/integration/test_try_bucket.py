@@ -81,6 +81,7 @@ def verdict(done):
     return re.search("^Verdict: (.*)", done.stdout, re.MULTILINE)[1]
 
 
+@pytest.mark.heavy
 def test_seaweedfs_passes_and_other_objects_stay(seaweed):
     with among_others(seaweed) as url:
         done = run(seaweed, url, BUQUET_URL=url)

@@ -36,7 +36,7 @@ def bench(monkeypatch: pytest.MonkeyPatch) -> Bench:
     return run
 
 
-@pytest.mark.long
+@pytest.mark.heavy
 @pytest.mark.timeout(600)  # half a minute of CPU time, on cores that others share
 def test_a_group_is_measured_and_stdout_holds_json_alone(
     bench: Bench, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
