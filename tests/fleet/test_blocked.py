@@ -33,7 +33,7 @@ def pairs(fleet, count, task_type="work", **options):
 
 
 @long
-@pytest.mark.parametrize("task_type", ["work", heavy("other")], ids=["paused", "no worker"])
+@pytest.mark.parametrize("task_type", ["work", "other"], ids=["paused", "no worker"])
 def test_tasks_that_nobody_runs_cost_little(fleet, task_type, record_property):
     fleet.queue.pause("work")
     for _ in range(1000):

@@ -10,7 +10,6 @@ from buquet import RetryableError, Sweeper
 from buquet.client.submit import build, insert
 from buquet.core.codec import decode_batch
 from tests.fleet.test_order import POLL_MAX
-from tests.support.marks import heavy
 
 LONG, HEAVY = pytest.mark.long, pytest.mark.heavy
 
@@ -184,7 +183,7 @@ def test_a_worker_that_stops_has_called_the_hook_of_each_expiry(fleet, slow_hook
 
 @pytest.mark.parametrize("size", [1, 100])
 @pytest.mark.parametrize("task_type", ["work", "unknown"])
-@pytest.mark.parametrize("stop_at", [2, 15, heavy(65)])
+@pytest.mark.parametrize("stop_at", [2, 15, 65])
 @pytest.mark.long
 def test_a_stop_beside_a_task_and_many_late_ones_loses_no_hook(fleet, size, task_type, stop_at):
     """At first the expiry thread is alone. Later, free threads and a sweep find late tasks too."""
