@@ -70,7 +70,7 @@ def guarding_hook() -> Iterator[None]:
 
 @contextmanager
 def renewing_connections_without_autocommit() -> Iterator[None]:
-    """Close such connections around a hook if they are old or broken, as Django does for a request.
+    """Before and after a hook, close the connections without autocommit that are old or broken.
 
     In a process that works or sweeps, no caller ends a hook's transaction. After one database
     error, all later hooks would fail.
