@@ -11,7 +11,6 @@ from buquet import connect
 from tests.contrib.test_samples import Visitor, running
 from tests.docs.reading import ROOT
 from tests.support.helpers import wait_until
-from tests.support.marks import heavy
 
 SERVERS = {
     "django": "python manage.py migrate --run-syncdb -v0\ngunicorn club.wsgi",
@@ -101,7 +100,7 @@ def serving(name, site):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("name", ["django", heavy("flask")])
+@pytest.mark.parametrize("name", ["django", "flask"])
 def test_a_rolling_deploy_fails_no_task(name, tmp_path):
     old, new = tmp_path / "old", tmp_path / "new"
     first_release(name, old)

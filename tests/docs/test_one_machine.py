@@ -15,7 +15,6 @@ import yaml
 from buquet import connect
 from tests.docs.reading import ROOT, blocks
 from tests.integration.processes import await_true
-from tests.support.marks import heavy
 from tests.support.s3_servers import free_ports
 
 PAGE = ROOT / "docs" / "one-machine.md"
@@ -96,7 +95,7 @@ def add_the_code_of_the_page(folder, files):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("place", ["beside", heavy("inside")])
+@pytest.mark.parametrize("place", ["beside", "inside"])
 def test_the_site_runs_tasks_mails_failures_and_is_restored(place, tmp_path):
     create, start, fail, back_up, restore, stop = blocks(PAGE, "sh")
     compose, health_check = map(yaml.safe_load, blocks(PAGE, "yaml"))
