@@ -123,6 +123,18 @@ def _loggers_stay_as_they_are() -> Iterator[None]:
     logger.setLevel(level)
 
 
+@pytest.fixture
+def _no_garbage_collection() -> Iterator[None]:
+    """For tests that interrupt a thread, as a timeout does.
+
+    Python ignores an exception that lands in the finalizer of another test's garbage, or in the
+    callback that Hypothesis gives the collector.
+    """
+    gc.disable()
+    yield
+    gc.enable()
+
+
 @pytest.fixture(scope="session")
 def moto(_nothing_depends_on_this_machine: None) -> Iterator[S3Server]:
     """Moto's S3 server, in a thread: quick to start, and keeps to all conditions."""

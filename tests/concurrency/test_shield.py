@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import gc
 import subprocess
 import sys
 import threading
-from collections.abc import Iterator
 
 import pytest
 
 from buquet.concurrency.shield import Shield, shielded
+
+pytestmark = pytest.mark.usefixtures("_no_garbage_collection")
 
 
 class Interrupted(BaseException):
@@ -119,15 +119,6 @@ def test_what_is_interrupted_sees_the_error_that_was_sent() -> None:
         pass
 
 
-@pytest.fixture
-def _no_collections() -> Iterator[None]:
-    """Or an interruption may land in a finalizer, or in the callback that Hypothesis installs."""
-    gc.disable()
-    yield
-    gc.enable()
-
-
-@pytest.mark.usefixtures("_no_collections")
 @pytest.mark.parametrize("rounds", [300, pytest.param(3000, marks=pytest.mark.long)])
 def test_no_interruption_leaves_a_lock_taken_that_is_taken_within_the_shield(rounds: int) -> None:
     condition = threading.Condition()  # its `with` is Python code, and can be broken off

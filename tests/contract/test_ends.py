@@ -544,6 +544,7 @@ LONG = {"last submit_killed run", "last submit lose later unclear cron", "ttl su
         for each in end.scripts
     ],
 )
+@pytest.mark.usefixtures("_no_garbage_collection")
 def test_an_end_is_reported_once(scene, end, script, caplog):
     caplog.set_level(logging.INFO, "buquet")
     setup, _, steps = script.rpartition("|")

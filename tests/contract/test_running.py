@@ -94,6 +94,7 @@ def test_a_stop_in_a_coroutine_sends_django_no_failure(app, caplog):
 
 
 @over(run=RUN)
+@pytest.mark.usefixtures("_no_garbage_collection")
 def test_a_timeout_ends_an_attempt(app):
     is_enforced = app.keeps("timeouts are enforced")
     app.deploy("for _ in range(n): time.sleep(0.01)", "timeout_seconds=0.02")

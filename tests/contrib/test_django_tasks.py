@@ -141,6 +141,7 @@ def test_a_function_that_exits_only_fails(worker: Worker) -> None:
     assert result.errors[0].exception_class is SystemExit
 
 
+@pytest.mark.usefixtures("_no_garbage_collection")
 def test_a_coroutine_that_takes_too_long_is_cancelled_and_its_thread_goes_on(
     caplog: pytest.LogCaptureFixture,
 ) -> None:

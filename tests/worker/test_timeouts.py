@@ -24,6 +24,8 @@ from buquet.store import MemoryStore
 from buquet.testing import FaultyStore
 from tests.integration.processes import await_true
 
+pytestmark = pytest.mark.usefixtures("_no_garbage_collection")
+
 SOON = RetryPolicy(initial_seconds=0.01, jitter=0)
 
 
