@@ -5,8 +5,6 @@ Django, its outbox and SQLAlchemy all use `store_calls`.
 
 from __future__ import annotations
 
-import os
-from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager, suppress
@@ -20,6 +18,7 @@ from attrs import define, evolve
 
 from buquet.client.capture import Captured, logging_refusals, store
 from buquet.client.queue import Queue
+from buquet.client.slow_start import SlowStart
 from buquet.client.submit import insert, unique
 from buquet.client.submit.build import Item
 from buquet.concurrency.shield import shielded
@@ -36,17 +35,10 @@ MAX_CALLS_IN_ORDER = 8
 one thread may rely on their order."""
 
 MAX_CALLS_UNDER_WAY = 16
-"""How many calls of a larger commit are stored at a time."""
-
-MAX_CALLS_IN_PROCESS = 64
-"""While a process has so many calls under way, each commit stores only one at a time. Otherwise the
-calls of many requests would wait for the CPU until `give_up_after` is over, and be lost."""
+"""The most calls of a larger commit that are stored at the same time. See `SlowStart`."""
 
 Finish = Callable[[], None]
 """Waits until a call is stored, and does the rest of its work in the caller's thread."""
-
-_under_way_by_pid: defaultdict[int, set[Call]] = defaultdict(set)
-"""The calls of all large commits, by process: a forked child would never finish its parent's."""
 
 
 class Call(Protocol):
@@ -57,6 +49,10 @@ class Call(Protocol):
     @property
     def batch_ids(self) -> frozenset[str]:
         """The batches that storing the call writes."""
+
+    @property
+    def size(self) -> int:
+        """The size of the call's input and dependencies, in bytes."""
 
     def store(self) -> None:
         """Store the call, and wait for that."""
@@ -98,29 +94,34 @@ def _store_in_parallel(calls: Sequence[Call]) -> None:
     unstarted_count = len(calls)
     window: dict[Call, frozenset[str]] = {}  # the first unfinished calls, with their batches
     under_way: dict[Call, Finish] = {}
-    in_process = _under_way_by_pid[os.getpid()]
+    started_at: dict[Call, float] = {}
+    slow_start = SlowStart()
     try:
         while unstarted_count or under_way:
             for call in islice(upcoming, MAX_CALLS_UNDER_WAY - len(window)):
                 window[call] = call.batch_ids
             for call in _unblocked_calls(window):
-                if under_way and len(in_process) >= MAX_CALLS_IN_PROCESS:
+                if call in under_way:
+                    continue
+                if not slow_start.can_start(call.size):
                     break
-                if call not in under_way:
-                    in_process.add(call)
-                    unstarted_count -= 1
-                    under_way[call] = call.start(partial(_read_facts, call.queue, unstarted_count))
+                slow_start.record_start(call.size)
+                started_at[call] = call.queue.store.clock.monotonic()
+                unstarted_count -= 1
+                under_way[call] = call.start(partial(_read_facts, call.queue, unstarted_count))
             oldest = next(iter(under_way))
             del window[oldest]
             under_way.pop(oldest)()
-            in_process.discard(oldest)
+            slow_start.record_finish(
+                oldest.size,
+                seconds=oldest.queue.store.clock.monotonic() - started_at.pop(oldest),
+                give_up_after=oldest.queue.store.give_up_after,
+            )
     except Exception:
         for finish in under_way.values():  # or nobody could say whether these calls are stored
             with suppress(Exception):
                 finish()
         raise
-    finally:
-        in_process.difference_update(calls)
 
 
 def _unblocked_calls(window: dict[Call, frozenset[str]]) -> Iterator[Call]:
@@ -163,6 +164,11 @@ class DirectCall:
     def batch_ids(self) -> frozenset[str]:
         """The batches that storing the call writes."""
         return batch_ids_of(self.captured.item)
+
+    @property
+    def size(self) -> int:
+        """The size of the call's input and dependencies, in bytes."""
+        return self.captured.item.size
 
     def store(self) -> None:
         """Store the call in this thread."""

@@ -4,14 +4,15 @@ import json
 import logging
 import random
 import threading
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from itertools import count
 from types import SimpleNamespace
-from unittest.mock import Mock, patch
+from unittest.mock import patch
 
 import pytest
+from attrs import frozen
 from django.db import transaction
 from django.test import TestCase, override_settings
 from sqlalchemy.orm import Session
@@ -26,7 +27,7 @@ from buquet import (
     UnknownDependency,
     connect,
 )
-from buquet.client import on_commit
+from buquet.client import on_commit, slow_start
 from buquet.client.on_commit import MAX_CALLS_IN_ORDER, MAX_CALLS_UNDER_WAY
 from buquet.contrib import sqlalchemy
 from buquet.contrib.django import callbacks, compat, get_queue, queues, submit_on_commit
@@ -65,10 +66,22 @@ class WatchedBucket(BucketView):
         finally:
             self._under_way.remove(change)
 
-    def hold_until_under_way(self, wanted):
-        """Let no commit end until so many have begun."""
-        numbers, barrier = count(), threading.Barrier(wanted, timeout=20)
-        self.before_commit = lambda _: next(numbers) < wanted and barrier.wait()
+    def hold_until_under_way(self, numbers):
+        """Let none of the calls with these numbers finish until all of them have started."""
+        barrier = threading.Barrier(len(numbers), timeout=20)
+        unseen = set(numbers)
+
+        def hold(change):
+            if (number := number_in(change)) in unseen:
+                unseen.remove(number)
+                barrier.wait()
+
+        self.before_commit = hold
+
+
+def number_in(change):
+    input = json.loads(change.body)["tasks"][0]["input"]
+    return input["args"][0] if "args" in input else next(iter(input.values()))
 
 
 class Rollback(Exception):
@@ -131,10 +144,12 @@ def commit_calls(site, calls):
 # --- in parallel
 
 
-@pytest.mark.parametrize("calls", [MAX_CALLS_IN_ORDER + 1, 100])
-def test_a_large_commit_is_stored_in_parallel_with_due_times_in_order(site, calls):
-    queue, width = get_queue(), min(calls, MAX_CALLS_UNDER_WAY)
-    queue.store.hold_until_under_way(width)
+@pytest.mark.parametrize(
+    ("calls", "width"), [(MAX_CALLS_IN_ORDER + 1, 5), (100, MAX_CALLS_UNDER_WAY)]
+)
+def test_a_large_commit_is_stored_in_parallel_with_due_times_in_order(site, calls, width):
+    queue = get_queue()
+    queue.store.hold_until_under_way(range(width - 1, 2 * width - 1))
 
     ids = commit_calls(site, calls)
 
@@ -147,77 +162,39 @@ def test_a_large_commit_is_stored_in_parallel_with_due_times_in_order(site, call
 
 @pytest.mark.parametrize("calls_in_savepoint", [1, 5])
 def test_calls_in_separate_savepoints_are_stored_in_parallel(site, calls_in_savepoint):
-    get_queue().store.hold_until_under_way(MAX_CALLS_UNDER_WAY)
+    get_queue().store.hold_until_under_way(range(15, 15 + MAX_CALLS_UNDER_WAY))
 
     with site.atomic():
-        for _ in range(20):
-            commit_calls(site, calls_in_savepoint)
+        for first in range(0, 40, calls_in_savepoint):
+            with site.atomic():
+                for number in range(first, first + calls_in_savepoint):
+                    site.submit(number)
 
-    assert len(stored_numbers()) == 20 * calls_in_savepoint
+    assert stored_numbers() == list(range(40))
 
 
 @only("django", "outbox")
 def test_both_decorators_are_stored_together(site):
-    get_queue().store.hold_until_under_way(10)
+    get_queue().store.hold_until_under_way(range(4, 9))
 
     with site.atomic():
-        for number in range(5):
+        for number in range(0, 10, 2):
             site.submit(number)
-            submit_on_commit(thumbnail.prepare(number))
+            submit_on_commit(thumbnail.prepare(number + 1))
 
     assert len(list(get_queue().list())) == 10
 
 
 def test_a_call_that_waits_for_its_dependency_holds_up_no_other(site):
-    get_queue().store.hold_until_under_way(MAX_CALLS_UNDER_WAY // 2)
+    first_of_each_pair = range(20, 20 + MAX_CALLS_UNDER_WAY, 2)
+    get_queue().store.hold_until_under_way(first_of_each_pair)
 
     with site.atomic():
-        for number in range(0, 20, 2):
+        commit_calls(site, 20)
+        for number in first_of_each_pair:
             site.submit(number + 1, depends_on=site.submit(number))
 
-    assert stored_numbers() == list(range(20))
-
-
-@only("sqlalchemy")
-def test_the_large_commits_of_many_requests_share_one_limit(site, monkeypatch):
-    requests, limit = 6, on_commit.MAX_CALLS_IN_PROCESS
-    start, started, held = on_commit.DirectCall.start, [], []
-    is_waiting, may_finish = threading.Semaphore(0), threading.Event()
-
-    def start_and_hold(call, read_facts):
-        started.append(call)
-        finish = start(call, read_facts)
-
-        def finish_later():
-            is_waiting.release()
-            may_finish.wait(20)
-            finish()
-
-        return finish_later
-
-    monkeypatch.setattr(on_commit.DirectCall, "start", start_and_hold)
-    with ThreadPoolExecutor(requests) as pool:
-        for _ in range(requests):
-            pool.submit(commit_calls, SqlAlchemySite(), 20)
-            assert is_waiting.acquire(timeout=20)
-            held.append(len(started))
-        may_finish.set()
-
-    assert held[-3:] == [limit, limit + 1, limit + 2]
-    assert len(stored_numbers()) == 20 * requests
-
-
-def test_failed_commits_do_not_use_up_that_limit(site):
-    store = get_queue().store
-    store.before_commit = Mock(side_effect=StoreUnavailable)
-    for _ in range(5):
-        with suppress(StoreUnavailable):
-            commit_calls(site, 20)
-    store.hold_until_under_way(MAX_CALLS_UNDER_WAY)
-
-    commit_calls(site, 20)
-
-    assert stored_numbers() == list(range(20))
+    assert stored_numbers() == list(range(20 + MAX_CALLS_UNDER_WAY))
 
 
 @only("django", "sqlalchemy")
@@ -246,6 +223,77 @@ def test_signals_and_hooks_run_in_the_callers_thread(site, clock):
 
     assert enqueued == [(number, threading.current_thread()) for number in range(20)]
     assert expired == [threading.current_thread()] * 20
+
+
+# --- on a slow CPU or uplink
+
+
+class Bottleneck:
+    """Simulates a CPU or an uplink that serves one call at a time."""
+
+    def __init__(self, clock, give_up_after):
+        self.queue = Queue(WatchedBucket("slow", clock))
+        self.queue.store.give_up_after = give_up_after
+        self.latencies = []
+        self._clock = clock
+        self._free_at = 0
+
+    def call(self, seconds, size=10):
+        def start(_):
+            started_at = self._clock.monotonic()
+            self._free_at = max(self._free_at, started_at) + seconds
+            self.latencies.append(self._free_at - started_at)
+            return partial(self._clock.advance, seconds=seconds)
+
+        return SimulatedCall(self.queue, size, start)
+
+
+@frozen(eq=False)
+class SimulatedCall:
+    queue: Queue
+    size: int
+    start: Callable
+    batch_ids: frozenset = frozenset()
+
+
+@pytest.mark.parametrize("give_up_after", [1, 2, 5])
+@pytest.mark.parametrize("share_per_call", [0.07, 0.2, 0.6])
+def test_calls_that_share_a_bottleneck_finish_in_time(clock, give_up_after, share_per_call):
+    cpu = Bottleneck(clock, give_up_after)
+    calls = [cpu.call(share_per_call * give_up_after) for _ in range(40)]
+
+    on_commit.store_calls(calls, len(calls))
+
+    assert len(cpu.latencies) == 40
+    assert max(cpu.latencies) < give_up_after
+
+
+def test_fast_small_calls_do_not_let_large_inputs_start_together(clock):
+    uplink = Bottleneck(clock, give_up_after=2)
+    sizes = ([100] * 30 + [500_000] * 20) * 2
+    calls = [uplink.call(size / 1_250_000, size) for size in sizes]
+
+    on_commit.store_calls(calls, len(calls))
+
+    assert max(uplink.latencies) < 2
+
+
+def test_large_inputs_are_stored_in_parallel_on_a_fast_uplink(clock):
+    uplink = Bottleneck(clock, give_up_after=2)
+    calls = [uplink.call(0.01, 500_000 + number) for number in range(40)]
+
+    on_commit.store_calls(calls, len(calls))
+
+    assert max(uplink.latencies) == pytest.approx(0.01 * MAX_CALLS_UNDER_WAY, abs=0.001)
+
+
+def test_a_commit_returns_to_one_call_at_a_time_when_calls_get_slow(clock):
+    cpu = Bottleneck(clock, give_up_after=None)
+    calls = [cpu.call(seconds) for seconds in [0.01] * 20 + [3] * 30]
+
+    on_commit.store_calls(calls, len(calls))
+
+    assert cpu.latencies[-10:] == pytest.approx([3] * 10)
 
 
 # --- in order
@@ -405,16 +453,21 @@ def test_a_commit_has_the_result_of_storing_one_by_one(site, clock, seed):
 # --- a store that fails midway
 
 
-def fail_from(first_number, make_error):
+def fail_from(first_number, make_error, width=MAX_CALLS_UNDER_WAY):
     """Fail the commits of the calls from this number on, and return the keys of their batches."""
     failed = set()
+    store = get_queue().store
+    # Retries advance the fake clock, which would make the earlier calls look slow.
+    store.hold_until_under_way(range(first_number, first_number + width))
+    hold = store.before_commit
 
     def fail(change):
-        if json.loads(change.body)["tasks"][0]["input"]["args"][0] >= first_number:
+        hold(change)
+        if number_in(change) >= first_number:
             failed.add(change.key)
             raise make_error("The store has failed.")
 
-    get_queue().store.before_commit = fail
+    store.before_commit = fail
     return failed
 
 
@@ -447,7 +500,7 @@ def test_an_error_keeps_its_class_and_names_the_unstored(site, cause, in_django,
 
 @only("django")
 def test_an_error_names_the_calls_of_the_callbacks_that_django_drops(site):
-    fail_from(1, StoreUnavailable)
+    fail_from(1, StoreUnavailable, width=1)
     ids = []
 
     def view():
@@ -478,6 +531,7 @@ def test_the_outbox_keeps_the_rest_of_a_commit_when_the_store_fails(site, caplog
 @only("outbox")
 def test_rows_left_for_lack_of_time_are_not_blamed_on_the_store(site, clock, monkeypatch, caplog):
     monkeypatch.setattr(commit, "_clock", clock)
+    monkeypatch.setattr(slow_start, "MAX_FAST_SECONDS", 60)  # scaled like the time limit
     caplog.set_level(logging.INFO, commit.logger.name)
 
     def receive(**_):  # the caller's own work counts too, or nothing would bound a request
