@@ -12,4 +12,5 @@ RELEASES = (
     "85f78b7e",  # 0.5.0, format 3 with cancel notes and the record of a copy
     "390e16cd",  # 0.6.0, format 3 with forgotten inputs, chosen queues and kept progress
     "31cb4ca3",  # 0.7.0, format 3 with a journal, timed pauses and tenants
+    "f10c27e3",  # 0.8.0, format 3 with the name of a custom store
 )

@@ -31,6 +31,7 @@ OUTBOX = "buquet.contrib.django.outbox"
 has_outbox = find_spec("buquet.contrib") and find_spec(OUTBOX)
 is_0_6_or_later = hasattr(Task, "declared_type")
 is_0_7_or_later = hasattr(Queue, "on_cancelled")
+is_0_8_or_later = find_spec("buquet.store.plugins") is not None
 
 
 def submit(name, task_type="mail", padding="", **options):
@@ -335,6 +336,24 @@ def submit_for_tenants():
     ids["row of globex"] = row.using(delay=timedelta(seconds=5)).submit("globex").id
 
 
+def objects_in(other_store):
+    objects = {}
+    for listed in other_store.list(""):
+        stored = other_store.get(listed.key)
+        microseconds = round(listed.modified.timestamp() * 1e6)
+        objects[listed.key] = [stored.etag, microseconds, stored.body.decode()]
+    return objects
+
+
+def back_up_a_pause():
+    """Copy the queue as a custom store, which gives it a name. Return the backup's recording."""
+    backup = Queue(open_store("memory:", clock=clock), by="ann@host")
+    queue.pause("pigeon")
+    Queue(FaultyStore(store), by="ann@host").copy_to(backup)
+    queue.resume("pigeon")
+    return {"objects": objects_in(backup.store)}
+
+
 def fill_a_bucket():
     """Return the recording of a second queue, on moto, since only S3 keeps a journal."""
     import boto3
@@ -361,13 +380,8 @@ def fill_a_bucket():
         submit_mail("pending")
         bucket.close()
 
-        objects = {}
-        for listed in bucket.store.list(""):
-            stored = bucket.store.get(listed.key)
-            microseconds = round(listed.modified.timestamp() * 1e6)
-            objects[listed.key] = [stored.etag, microseconds, stored.body.decode()]
         return {
-            "objects": objects,
+            "objects": objects_in(bucket.store),
             "tasks": {task.input["name"]: plain(task) for task in bucket.list()},
             "reported": plain({"now": bucket.store.latest(), "since": since}),
         }
@@ -405,6 +419,7 @@ def snapshot():
 
 
 def record():
+    backup = {"backup": back_up_a_pause()} if is_0_8_or_later else {}
     submit("expired", ttl_seconds=1)
     start_long_tasks()
     Sweeper(queue).sweep_once()
@@ -435,7 +450,7 @@ def record():
         submit_for_tenants()
         bucket = {"bucket": fill_a_bucket()}
     crash_halfway()
-    return snapshot() | outbox | bucket
+    return snapshot() | outbox | bucket | backup
 
 
 def main():

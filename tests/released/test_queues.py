@@ -23,6 +23,7 @@ from buquet.core.keys import DOORBELL, LAST_COPY, READY, parse_entry
 from buquet.core.records import Control
 from buquet.store import MemoryStore, journal, walk
 from buquet.store.sqlite import SqliteStore
+from buquet.testing import FaultyStore
 from tests.released import RELEASES, restore, typed_app
 from tests.released.snapshots import LARGE, load, plain, without_additions
 from tests.support.helpers import work
@@ -35,6 +36,7 @@ since_0_4 = pytest.mark.parametrize("release", RELEASES[4:])
 since_0_5 = pytest.mark.parametrize("release", RELEASES[5:])
 since_0_6 = pytest.mark.parametrize("release", RELEASES[6:])
 since_0_7 = pytest.mark.parametrize("release", RELEASES[7:])
+since_0_8 = pytest.mark.parametrize("release", RELEASES[8:])
 # Four tests list, write conditionally and delete. The others show nothing more of a store.
 STORES = ["memory", "sqlite", "seaweed"]
 
@@ -499,6 +501,20 @@ def test_its_journal_is_whole_and_is_continued(release, moto):
         ]
         recent = {task.input["name"] for task in old.queue.list(since=since)}
         assert recent == old.tasks.keys() - {"before the journal"}
+
+
+@since_0_8
+def test_a_backup_recognizes_a_custom_store_by_its_stored_name(old):
+    backup = Queue(restore.in_memory(old.recorded["backup"], old.clock))
+    custom_store = FaultyStore(old.queue.store)
+    name = custom_store.get("locks/name").body
+
+    report = Queue(custom_store).copy_to(backup)
+
+    # A copy from any other source would leave this pause alone.
+    assert report.deleted == ["pause of pigeon"]
+    assert custom_store.get("locks/name").body == name
+    assert backup.store.get("locks/name") is None
 
 
 @pytest.fixture
