@@ -27,7 +27,7 @@ lowest_tests=(
     tests/cli/{test_help,test_exit_codes,output/test_shown}.py
     tests/{events/test_metrics.py,values}
     tests/released/test_surface.py
-    tests/store/s3/test_{s3,boto3,errors}.py
+    tests/store/s3/test_{s3,boto3,errors,https}.py
 )
 
 uv() { .venv/bin/uv --quiet "$@"; }

@@ -1,8 +1,8 @@
-"""Large commits of Django and SQLAlchemy, on SeaweedFS at twice the usual distance."""
+"""Large commits of Django and SQLAlchemy, on SeaweedFS over HTTPS at twice the usual distance."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 
@@ -17,7 +17,7 @@ from buquet.contrib import django as on_django
 from buquet.contrib import sqlalchemy as on_sqlalchemy
 from buquet.contrib.django.outbox import table
 from scripts.bench.figures import Figure, at_least, at_most
-from scripts.bench.s3_site import Site, site, spent_on
+from scripts.bench.s3_site import Site, https_site, spent_on, wait_for_connections_to_close
 from scripts.bench.settings import Settings, folder
 
 CALLS = 100
@@ -26,24 +26,35 @@ PLAIN_SUBMITS = 20
 
 def measure(settings: Settings) -> Iterator[Figure]:
     """Compare commits with plain submits, in turns. Then count what the outbox stores in time."""
-    with site(2 * settings.latency_ms) as place, folder() as home:
+    with https_site(2 * settings.latency_ms) as place, folder() as home:
         _set_up_django(place, home)
         _submit_one_by_one()  # loads boto3
-        for name, commit in (("Django", _commit_in_django), ("SQLAlchemy", _commit_in_sqlalchemy)):
-            submits, commits = [], []
-            for _ in range(settings.runs):
-                submits.append(spent_on(place, _submit_one_by_one).seconds / PLAIN_SUBMITS)
-                commits.append(spent_on(place, partial(commit, CALLS)).seconds)
-            what = f"{name}: a commit with {CALLS} calls"
-            multiples = tuple(whole / one for whole, one in zip(commits, submits, strict=True))
-            yield Figure(what=what, unit="s", runs=tuple(commits))
-            yield Figure(what=f"{what} / a plain submit", unit="x", runs=multiples, aim=at_most(20))
+        yield from _compare(place, settings, "Django", _commit_in_django)
+        yield from _compare(place, settings, "SQLAlchemy", _commit_in_sqlalchemy)
         with modify_settings(INSTALLED_APPS={"append": table.APP_MODULE}):
             call_command("migrate", table.TABLE_NAME, verbosity=0)
             for calls, aim in ((40, at_least(40)), (400, None)):
                 runs = tuple(_stored_through_outbox(calls) for _ in range(settings.runs))
                 what = f"of {calls} calls with the outbox, stored when the commit returns"
                 yield Figure(what=what, unit="tasks", runs=runs, aim=aim)
+
+
+def _compare(
+    place: Site, settings: Settings, name: str, commit: Callable[[int], None]
+) -> Iterator[Figure]:
+    """Compare commits on new and on open connections with plain submits on an open one."""
+    submits = []
+    commits: dict[str, list[float]] = {"new": [], "open": []}
+    for _ in range(settings.runs):
+        wait_for_connections_to_close()
+        commits["new"].append(spent_on(place, partial(commit, CALLS)).seconds)
+        commits["open"].append(spent_on(place, partial(commit, CALLS)).seconds)
+        submits.append(spent_on(place, _submit_one_by_one).seconds / PLAIN_SUBMITS)
+    for state, runs in commits.items():
+        what = f"{name}: a commit with {CALLS} calls on {state} connections"
+        multiples = tuple(whole / one for whole, one in zip(runs, submits, strict=True))
+        yield Figure(what=what, unit="s", runs=tuple(runs))
+        yield Figure(what=f"{what} / a plain submit", unit="x", runs=multiples, aim=at_most(30))
 
 
 def _set_up_django(place: Site, home: Path) -> None:

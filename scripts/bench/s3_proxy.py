@@ -2,18 +2,22 @@
 
 It runs in a process of its own and passes bytes on as they come. It looks at no more than the first
 line of a request, so that it costs little beside what is measured.
+
+In TLS mode it serves HTTPS and closes idle connections, as a real bucket does.
 """
 
 from __future__ import annotations
 
 import asyncio
 import multiprocessing
+import ssl
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 from ctypes import Array, c_double, c_uint64
 from multiprocessing.connection import Connection
 from multiprocessing.sharedctypes import RawArray, RawValue
+from pathlib import Path
 from urllib.parse import urlsplit
 
 from attrs import frozen
@@ -22,6 +26,29 @@ OPERATIONS = ("get", "put", "list", "delete")
 METHODS = {b"GET": "get", b"PUT": "put", b"POST": "delete", b"DELETE": "delete"}
 
 START_TIMEOUT = 30
+
+HANDSHAKE_ROUND_TRIPS = 2
+"""What a new HTTPS connection adds to its first request: one for TCP, and one for TLS 1.3."""
+
+
+@frozen
+class Tls:
+    """The settings of TLS mode."""
+
+    certificate: Path
+    """The file with the server's key and certificate. Each connection reads it again."""
+    idle_seconds: float
+    """A connection is closed if no request follows a response for this long."""
+
+    def new_context(self) -> ssl.SSLContext:
+        """Return a server context with the current certificate."""
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context.load_cert_chain(self.certificate)
+        context.sni_callback = self._use_current_certificate
+        return context
+
+    def _use_current_certificate(self, connection: ssl.SSLObject, *_: object) -> None:
+        connection.context = self.new_context()
 
 
 @frozen
@@ -42,35 +69,41 @@ class Wire:
 
 
 @contextmanager
-def wire_to(endpoint: str) -> Iterator[Wire]:
+def wire_to(endpoint: str, tls: Tls | None = None) -> Iterator[Wire]:
     """Run a proxy in front of a server."""
     spawning = multiprocessing.get_context("spawn")
     counts = RawArray(c_uint64, len(OPERATIONS))
     seconds = RawValue(c_double, 0.0)
     ours, theirs = spawning.Pipe()
     process = spawning.Process(
-        target=_run, args=(endpoint, counts, seconds, theirs), name="proxy", daemon=True
+        target=_run, args=(endpoint, counts, seconds, tls, theirs), name="proxy", daemon=True
     )
     process.start()
     try:
         if not ours.poll(START_TIMEOUT):
             raise RuntimeError(f"The proxy did not start within {START_TIMEOUT} seconds.")
-        yield Wire(f"http://127.0.0.1:{ours.recv()}", counts, seconds)
+        scheme = "https" if tls else "http"
+        yield Wire(f"{scheme}://127.0.0.1:{ours.recv()}", counts, seconds)
     finally:
         process.kill()
         process.join()
 
 
-def _run(endpoint: str, counts: Array[c_uint64], seconds: c_double, parent: Connection) -> None:
-    asyncio.run(_serve(endpoint, counts, seconds, parent))
+def _run(
+    endpoint: str, counts: Array[c_uint64], seconds: c_double, tls: Tls | None, parent: Connection
+) -> None:
+    asyncio.run(_serve(endpoint, counts, seconds, tls, parent))
 
 
 async def _serve(
-    endpoint: str, counts: Array[c_uint64], seconds: c_double, parent: Connection
+    endpoint: str, counts: Array[c_uint64], seconds: c_double, tls: Tls | None, parent: Connection
 ) -> None:
     loop = asyncio.get_running_loop()
     server = await loop.create_server(
-        lambda: Upstream(loop, endpoint, counts, seconds), "127.0.0.1", 0
+        lambda: Upstream(loop, endpoint, counts, seconds, tls),
+        "127.0.0.1",
+        0,
+        ssl=tls.new_context() if tls else None,
     )
     parent.send(server.sockets[0].getsockname()[1])
     await server.serve_forever()
@@ -85,12 +118,15 @@ class Upstream(asyncio.Protocol):
         endpoint: str,
         counts: Array[c_uint64],
         seconds: c_double,
+        tls: Tls | None,
     ) -> None:
         self.client: asyncio.Transport
         self._loop = loop
         self._endpoint = endpoint
         self._counts = counts
         self._seconds = seconds
+        self._tls = tls
+        self._idle_timer: asyncio.TimerHandle | None = None
         self._server: asyncio.Transport | None = None
         self._early: list[bytes] = []
         self._connecting: asyncio.Task[None]
@@ -101,6 +137,7 @@ class Upstream(asyncio.Protocol):
         self._connecting = self._loop.create_task(self._connect())
 
     def data_received(self, data: bytes) -> None:
+        self._cancel_idle_timer()
         operation = _operation(data)
         if operation is not None:
             self._counts[OPERATIONS.index(operation)] += 1
@@ -110,6 +147,17 @@ class Upstream(asyncio.Protocol):
         if self._server is not None:
             # What the client sent before it left is still under way.
             self._loop.call_later(self._seconds.value, self._server.close)
+
+    def respond(self, data: bytes) -> None:
+        """Pass a part of a response on to the client."""
+        self.client.write(data)
+        if self._tls:
+            self._cancel_idle_timer()
+            self._idle_timer = self._loop.call_later(self._tls.idle_seconds, self.client.close)
+
+    def _cancel_idle_timer(self) -> None:
+        if self._idle_timer:
+            self._idle_timer.cancel()
 
     def _later(self, data: bytes) -> None:
         if self._seconds.value:
@@ -124,10 +172,12 @@ class Upstream(asyncio.Protocol):
             self._server.write(data)
 
     async def _connect(self) -> None:
+        if self._tls:  # the first request's own delay runs at the same time
+            await asyncio.sleep((HANDSHAKE_ROUND_TRIPS + 1) * self._seconds.value)
         address = urlsplit(self._endpoint)
         try:
             transport, _ = await self._loop.create_connection(
-                lambda: Downstream(self.client), address.hostname, address.port
+                lambda: Downstream(self), address.hostname, address.port
             )
         except OSError:
             self.client.abort()  # the client sees what it would see without us
@@ -142,14 +192,14 @@ class Upstream(asyncio.Protocol):
 class Downstream(asyncio.Protocol):
     """From the server back to a client: at once."""
 
-    def __init__(self, client: asyncio.Transport) -> None:
-        self._client = client
+    def __init__(self, upstream: Upstream) -> None:
+        self._upstream = upstream
 
     def data_received(self, data: bytes) -> None:
-        self._client.write(data)
+        self._upstream.respond(data)
 
     def connection_lost(self, _: Exception | None) -> None:
-        self._client.close()
+        self._upstream.client.close()
 
 
 def _operation(data: bytes) -> str | None:

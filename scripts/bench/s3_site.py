@@ -8,15 +8,20 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cache
+from pathlib import Path
+from threading import Event
 from time import perf_counter, process_time
 from typing import Any
+from unittest.mock import patch
 
+import certifi
+import trustme
 from attrs import evolve, frozen
 from botocore.config import Config  # noqa: TID251 -- the floor is boto3 alone
 
 from buquet import Queue
 from buquet.store.s3.client import CONNECT_TIMEOUT_SECONDS, READ_TIMEOUT_SECONDS
-from scripts.bench.s3_proxy import Wire, wire_to
+from scripts.bench.s3_proxy import Tls, Wire, wire_to
 from scripts.bench.settings import folder
 from tests.support.s3_servers import S3Server, run_seaweedfs
 
@@ -27,6 +32,9 @@ PUT_CLASS = ("put", "list")
 """The operations of the dear class."""
 
 MOST_CONNECTIONS = 128
+
+IDLE_SECONDS = 5
+"""How long the HTTPS server keeps an idle connection open."""
 
 
 @frozen
@@ -67,13 +75,34 @@ def _without_expect(params: dict[str, Any], **_: Any) -> None:
 
 
 @contextmanager
-def site(latency_ms: float) -> Iterator[Site]:
+def site(latency_ms: float, tls: Tls | None = None) -> Iterator[Site]:
     """Run a server behind a wire that adds so much to each round trip."""
     with folder() as home:
         os.environ.update(S3Server("").env)
-        with run_seaweedfs(home) as server, wire_to(server.endpoint) as wire:
+        with run_seaweedfs(home) as server, wire_to(server.endpoint, tls) as wire:
             wire.delay(latency_ms / 1000)
             yield Site(evolve(server, endpoint=wire.endpoint), wire, server)
+
+
+@contextmanager
+def https_site(latency_ms: float) -> Iterator[Site]:
+    """Run the same server over HTTPS, and give its clients a CA bundle of realistic size."""
+    with folder() as home:
+        authority = trustme.CA()
+        bundle = home / "bundle.pem"
+        bundle.write_bytes(Path(certifi.where()).read_bytes() + authority.cert_pem.bytes())
+        certificate = home / "server.pem"
+        authority.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(certificate)
+        with (
+            patch.dict(os.environ, AWS_CA_BUNDLE=str(bundle)),
+            site(latency_ms, Tls(certificate, IDLE_SECONDS)) as place,
+        ):
+            yield place
+
+
+def wait_for_connections_to_close() -> None:
+    """Wait until `https_site` has closed all idle connections."""
+    Event().wait(IDLE_SECONDS + 0.5)
 
 
 @cache

@@ -24,6 +24,7 @@ from buquet.clock import Clock, StoreClock
 from buquet.concurrency.hosts import use_patched_ssl_in
 from buquet.errors import ConfigurationError, StoreMisconfigured
 from buquet.store.bucket import READ_TIMEOUT_SECONDS
+from buquet.store.s3.ca_bundle import load_ca_bundle_once
 from buquet.store.s3.errors import ErrorKind, check_response, classify
 from buquet.store.s3.session import new_session
 
@@ -181,6 +182,7 @@ class S3Client:
             _refuse_endpoint_password(str(error))
             raise
         _refuse_endpoint_password(client.meta.endpoint_url)  # it may come from the environment
+        load_ca_bundle_once(client)
         return client
 
     def renew_credentials(self) -> None:
