@@ -18,8 +18,8 @@ from buquet.client.submit import build
 from buquet.concurrency.fan_out import act_on_each
 from buquet.core import index, keys, transitions
 from buquet.core.index import MIN_PRUNE_AGE
-from buquet.core.model import Batch, Task, TaskStatus
-from buquet.core.schedule import MAX_PLAN_AHEAD, RUN_AUTHOR_PREFIX, Schedule
+from buquet.core.model import RUN_AUTHOR_PREFIX, Batch, Task, TaskStatus
+from buquet.core.schedule import MAX_PLAN_AHEAD, Schedule
 from buquet.core.transitions import Facts
 from buquet.errors import DamagedObject, StoreUnavailable
 from buquet.events.hooks import HookRunner

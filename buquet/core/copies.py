@@ -10,9 +10,9 @@ from typing import Any
 from attrs import evolve, field, frozen
 
 from buquet.core.index import MIN_PRUNE_AGE
-from buquet.core.model import KEPT_TASKS_PER_KEY, Batch, Task
+from buquet.core.model import KEPT_TASKS_PER_KEY, Batch, Task, is_planned_run
 from buquet.core.records import Control, Pause, end_of
-from buquet.core.schedule import RUN_AUTHOR_PREFIX, Schedule
+from buquet.core.schedule import Schedule
 from buquet.core.times import require_timezone
 
 
@@ -153,7 +153,7 @@ def _is_only_planned(batch: Batch) -> bool:
     if len(batch.tasks) != 1 or batch.marks:
         return False
     task = batch.tasks[0]
-    return task.version == 1 and task.history[0].by.startswith(RUN_AUTHOR_PREFIX)
+    return task.version == 1 and is_planned_run(task)
 
 
 def _compare_writes(source: Batch, target: Batch) -> Verdict:

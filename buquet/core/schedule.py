@@ -35,9 +35,6 @@ MAX_PLAN_AHEAD = timedelta(days=7)
 """If a schedule's tasks were created further ahead than this, a clock was wrong. Even a worker that
 sweeps only once a day creates them just three days ahead."""
 
-RUN_AUTHOR_PREFIX = "schedule "
-"""With a schedule's name, this is the author of the first revision of its runs."""
-
 _SCHEDULE_NAME = re.compile(r"[A-Za-z0-9._:-]{1,128}")
 
 

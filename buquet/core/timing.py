@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from datetime import datetime, timedelta
 
+from attrs import evolve
+
 from buquet.core import expiry_reasons
-from buquet.core.model import Task, TaskStatus
+from buquet.core.model import Task, TaskStatus, why_created_late
 from buquet.core.records import (
     QUEUE_PAUSE_PREFIX,
     WorkerRecord,
@@ -83,6 +85,49 @@ def last_activity_at(run: Task) -> datetime:
     return max(run.updated_at, run.available_at) if run.version == 1 else run.updated_at
 
 
+def has_expired_after_failure(task: Task) -> bool:
+    """Return whether a task expired after its last attempt had failed or lost its worker."""
+    if not (task.expired_at and task.attempt):
+        return False
+    reason = task.expiry_reason
+    if reason == expiry_reasons.BY_OPERATOR:
+        return False
+    for revision in reversed(task.history):
+        if revision.event in ("rescheduled", "deferred"):
+            return False
+        if revision.event == "claimed":
+            # An attempt that neither fails nor is lost gives its number back.
+            if revision.details.get("attempt") == task.attempt:
+                return True
+            if reason == expiry_reasons.RETRY_TOO_LATE:  # its handler has rescheduled it
+                return False
+    return False
+
+
+def workers_alive_for(
+    task: Task, workers: Iterable[WorkerRecord], read_at: datetime
+) -> Iterator[WorkerRecord]:
+    """Yield the workers that were probably alive while a task was due, for `why_late`.
+
+    A lease doesn't show that: it outlasts a killed worker, and a live worker renews it after its
+    record was read.
+
+    Args:
+        task: the task that has missed its deadline.
+        workers: the workers' records.
+        read_at: a time at which those records were up to date.
+    """
+    due_at = max(task.available_at, task.created_at)
+    for worker in workers:
+        lease_end = worker.lease_expires_at
+        half_lease = (lease_end - worker.heartbeat_at) / 2
+        is_heartbeat_on_time = read_at - worker.heartbeat_at < half_lease
+        if is_heartbeat_on_time:
+            yield evolve(worker, lease_expires_at=max(lease_end, task.expires_at or lease_end))
+        elif worker.heartbeat_at > due_at:
+            yield worker
+
+
 def why_late(
     task: Task,
     paused: Collection[str],
@@ -95,7 +140,7 @@ def why_late(
     """
     deadline = task.expires_at
     if deadline is None or deadline <= task.created_at:
-        return expiry_reasons.SUBMITTED_TOO_LATE
+        return why_created_late(task)
     if is_paused(task.task_type, task.name, paused, workers, deadline):
         return expiry_reasons.PAUSED
     serving = [

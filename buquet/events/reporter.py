@@ -17,7 +17,7 @@ from buquet.core.calls import without_queue
 from buquet.core.commit import AttemptError, Commit
 from buquet.core.model import Revision, Task, changed
 from buquet.core.times import format_duration
-from buquet.core.timing import run_time
+from buquet.core.timing import has_expired_after_failure, run_time
 from buquet.errors import HandlerOutdated
 from buquet.events.hooks import Call, HookCall, HookRunner
 from buquet.handlers.handler import Handler
@@ -96,7 +96,7 @@ class Reporter:
         event = revision.event
         calls_of = self._hooks.calls_of
         own = self._registry_hooks(task, author)
-        calls = self._log_end(task, revision)
+        calls = self._log_end(task, revision, error)
         has_run = task.attempt + task.reschedule_count > 0
         for prefix, hook in tuple(self.finished.items()):
             if has_run and task.task_type.startswith(prefix):
@@ -140,6 +140,8 @@ class Reporter:
             level = logging.ERROR
             fate = f"failed permanently on {attempt}"
         elif error.is_failure:
+            if revision.event == "expired":
+                level = logging.ERROR
             fate = f"failed on {attempt}, and {_describe_next_step(task, revision)}"
         elif revision.event == "deferred":
             is_outdated = isinstance(error.exception, HandlerOutdated)
@@ -154,11 +156,14 @@ class Reporter:
             for line in self._log(logger, level, task, "%s: %s", fate, text, exc_info=trace)
         ]
 
-    def _log_end(self, task: Task, revision: Revision) -> list[Call]:
+    def _log_end(self, task: Task, revision: Revision, error: AttemptError | None) -> list[Call]:
         event = revision.event
         log = self._log
         if event == "expired":
-            return log(_queue_log, logging.INFO, task, "expired: %s", _describe_expiry(task))
+            is_error_logged = error is not None and error.is_failure
+            needs_alert = not is_error_logged and has_expired_after_failure(task)
+            level = logging.ERROR if needs_alert else logging.INFO
+            return log(_queue_log, level, task, "expired: %s", _describe_expiry(task))
         if revision.by == task.worker_id and task.started_at:
             seconds = run_time(task, task.started_at, revision.at).total_seconds()
             return log(_worker_log, logging.INFO, task, "%s after %.3f s.", event, seconds)

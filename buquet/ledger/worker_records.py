@@ -10,7 +10,7 @@ import socket
 from collections.abc import Callable, Iterable, Iterator
 from datetime import datetime, timedelta
 
-from attrs import define, field
+from attrs import define, evolve, field
 
 from buquet.clock import EPOCH
 from buquet.concurrency.fan_out import act_on_each
@@ -125,6 +125,7 @@ class WorkerRecords:
         """Return the other live workers, with one listing.
 
         Each record is read only once, since a worker's types and lease duration never change.
+        The listing gives the time of its last heartbeat.
         """
         known = {}
         live = []
@@ -135,7 +136,7 @@ class WorkerRecords:
                 record = self._cache[name] if name in self._cache else self.read(name)
                 known[name] = record
                 if record and not record.is_lapsed_at(min(record.heartbeat_at, now) + silence):
-                    live.append(record)
+                    live.append(_as_renewed_at(record, listed.modified))
         self._cache = known
         return live
 
@@ -190,6 +191,18 @@ class WorkerRecords:
                 self._lapsed[worker_id] = record
             self._leases[worker_id] = until, now
         return until
+
+
+def _as_renewed_at(record: WorkerRecord, written_at: datetime) -> WorkerRecord:
+    age = written_at - record.heartbeat_at
+    if age <= timedelta(0):
+        return record
+    try:
+        return evolve(
+            record, heartbeat_at=written_at, lease_expires_at=record.lease_expires_at + age
+        )
+    except OverflowError:  # the record's times are damaged
+        return record
 
 
 def default_author() -> str:

@@ -486,7 +486,8 @@ class Sweeper:
     def _why_late(self, task: Task) -> str:
         paused = self._ledger.control.last.paused
         declared = self._declared_queues() if paused else {}
-        return timing.why_late(task, paused, self._read_workers(), declared)
+        workers = list(timing.workers_alive_for(task, self._read_workers(), self._sweep_began_at))
+        return timing.why_late(task, paused, workers, declared)
 
     def _is_left_to_workers(self, entry: Entry) -> bool:
         """Return whether the sweep can leave a batch to the workers that serve it.

@@ -629,3 +629,14 @@ def test_a_damaged_schedule_in_the_store_keeps_no_worker_from_starting(
 
     assert [schedule.name for schedule in saved] == ["second"]
     assert "Schedule first was not saved" in caplog.text
+
+
+def test_a_run_that_was_missed_overnight_expires_with_no_worker() -> None:
+    world = World()
+    queue = world.queue()
+    queue.schedules.save("nightly", "report", cron="0 3 * * *", ttl=3600)
+    world.clock.advance(days=1)
+
+    Sweeper(queue).sweep_once()
+
+    assert [task.expiry_reason for task in queue.list()] == ["no worker"]

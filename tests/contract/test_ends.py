@@ -189,6 +189,9 @@ class Scene:
     def expire(self):
         self.queue.mark_expired(self.task.id)
 
+    def run_now(self):
+        self.queue.run_now(self.task.id)
+
     def archive(self):
         self.queue.archive(self.task.id)
 
@@ -383,10 +386,31 @@ TABLE = [
         "expired",
         "an attempt failed, too late for a retry",
         "on_error on_expired",
-        [f"WARNING {RUNNER}", f"INFO {QUEUE}"],
+        [f"ERROR {RUNNER}", f"INFO {QUEUE}"],
         True,
         {
             "ttl backoff submit drain:throw": "retry",
+            "ttl backoff submit drain:unclear,throw": "retry",
+            "ttl backoff timeout submit run:spin": "retry",
+            "ttl backoff submit_killed run": "retry",
+        },
+    ),
+    End(
+        "expired",
+        "its worker was lost, or its retry did not start in time",
+        "on_expired",
+        [f"ERROR {QUEUE}"],
+        True,
+        {
+            "ttl submit drain:throw | later sweep": "settle",
+            "ttl submit drain:throw | later run": "settle",
+            "ttl submit drain:throw | later cancel": "settle",
+            "long_ttl submit drain:throw later | slow_claim drain": "expire_unstarted",
+            "long_ttl submit drain:postpone later drain:throw | later sweep": "settle",
+            "ttl submit lose later sweep": "settle recover",
+            "ttl submit drain:later,sweep,throw": "settle recover",
+            "long_ttl backoff submit lose later sweep": "settle recover",
+            "long_ttl submit lose later sweep | later sweep": "settle",
         },
     ),
     End(
@@ -397,9 +421,9 @@ TABLE = [
         True,
         {
             "ttl submit drain:postpone": "reschedule",
-            "ttl submit drain:throw | later sweep": "settle",
-            "ttl submit lose later sweep": "settle recover",
-            "long_ttl backoff submit lose later sweep": "settle recover",
+            "long_ttl submit drain:throw later | drain:postpone": "reschedule",
+            "long_ttl submit drain:throw run_now drain:postpone | later later sweep": "settle",
+            "submit drain:throw | expire": "mark_expired",
         },
     ),
     End(
@@ -532,7 +556,12 @@ def counts():
     )
 
 
-LONG = {"last submit_killed run", "last submit lose later unclear cron", "ttl submit later cron"}
+LONG = {
+    "ttl backoff submit_killed run",
+    "last submit_killed run",
+    "last submit lose later unclear cron",
+    "ttl submit later cron",
+}
 """Scripts that start a process or collect all garbage, in rows that have quicker scripts."""
 
 
@@ -624,7 +653,7 @@ def test_the_table_has_a_script_for_each_way_to_end():
 def test_the_table_and_the_rules_of_the_manual_cover_each_end():
     manual = (Path(__file__).parents[2] / "docs/workers.md").read_text()
     section = manual.partition("### What each end reports")[2].partition("\n## ")[0]
-    rows = re.findall(r"^\| `(\w+)` \| `(\w+)` \| (\w+) \|$", section, re.MULTILINE)
+    rows = re.findall(r"^\| `(\w+)` \| `(\w+)` \| (.+) \|$", section, re.MULTILINE)
     shown = {status: (hook.split(), level) for status, hook, level in rows}
     *ends, archived = TABLE
 
@@ -633,7 +662,10 @@ def test_the_table_and_the_rules_of_the_manual_cover_each_end():
     for end in ends:
         hooks, level = shown[end.status]
         has_failed = bool(re.search("an exception|store refused|an attempt failed", end.how))
-        warning = ["WARNING"] if has_failed and end.status != "failed" else []
+        level, _, level_after_failure = level.removesuffix(" after a failure").partition(", or ")
+        if level_after_failure and (has_failed or "worker was lost" in end.how):
+            level = level_after_failure
+        warning = ["WARNING"] if has_failed and level != "ERROR" else []
         levels = [each.split()[0] for each in end.lines]
 
         assert end.hooks.split() == ["on_error"] * has_failed + hooks

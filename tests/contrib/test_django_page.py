@@ -14,7 +14,7 @@ import pytest
 from django.core.management import call_command
 
 from buquet import TaskStatus, connect
-from buquet.core.schedule import RUN_AUTHOR_PREFIX
+from buquet.core.model import RUN_AUTHOR_PREFIX
 from tests.docs.reading import ROOT, blocks, shown
 from tests.support.s3_servers import S3Server
 

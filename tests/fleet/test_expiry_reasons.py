@@ -2,9 +2,11 @@
 
 import pytest
 
-from buquet import Limit, Sweeper
+from buquet import Limit, Queue, Sweeper, Worker
+from buquet.core import timing
 from tests.fleet.fleet import new_fleet
 from tests.fleet.test_shared_limits import Limited
+from tests.simulation.engine import Process
 
 
 @pytest.mark.parametrize("by_sweep", [False, True])
@@ -61,3 +63,47 @@ def test_a_sweep_knows_of_a_limit_that_a_busy_worker_has_seen_too_late(fleet):
     fleet.run(65)
 
     assert fleet.queue.get(late).expiry_reason == "at its limit"
+
+
+def drain(queue):
+    worker = Worker(queue, check=False)
+    worker.task("work")(lambda input: None)
+    worker.drain()
+
+
+def sweep(queue):
+    Sweeper(queue, threads=1).sweep_once()
+
+
+@pytest.mark.parametrize("expire", [sweep, drain])
+def test_the_lease_of_a_killed_worker_is_not_taken_for_a_backlog(fleet, expire):
+    fleet.start()
+    fleet.run(3)
+    fleet.processes[0].die()
+    late = fleet.submit(0, ttl_seconds=10)
+    fleet.run(35)
+
+    process = Process(fleet.engine, "command")
+    fleet.engine.start(process, "main", lambda: expire(Queue(fleet.store_for(process))))
+    fleet.run(5)
+
+    assert fleet.queue.get(late).expiry_reason == "no worker"
+
+
+def test_a_busy_worker_stays_alive_for_a_process_that_read_its_record_long_ago(fleet):
+    fleet.submit(600)
+    fleet.start(threads=1, sweep_interval=None)
+    fleet.run(1)
+    workers = fleet.queue.ledger.workers
+    read_at = fleet.queue.now()
+    old_records = workers.live(read_at, but="")
+    fleet.run(90)
+    late = fleet.queue.get(fleet.submit(0, ttl_seconds=1))
+    fleet.run(2)
+    now = fleet.queue.now()
+
+    in_long_sweep = list(timing.workers_alive_for(late, old_records, read_at))
+    from_cache = list(timing.workers_alive_for(late, workers.live(now, but=""), now))
+
+    assert timing.why_late(late, (), in_long_sweep) == "backlog"
+    assert timing.why_late(late, (), from_cache) == "backlog"

@@ -7,6 +7,8 @@ import threading
 import pytest
 
 from buquet import RetryPolicy
+from buquet.client.query.report import report_on
+from buquet.core import transitions
 from buquet.core.times import format_duration
 from tests.support.helpers import World
 
@@ -110,3 +112,22 @@ def test_a_handler_reaches_its_queue():
     task = attempt(lambda input, context: context.queue.get(context.task.id).status)
 
     assert task.output == "running"
+
+
+def test_a_report_has_the_error_that_led_to_an_expiry():
+    task = attempt(explicit, ttl=60, retry_policy=RetryPolicy(400))
+
+    report = report_on([task], task.updated_at)["work"]
+
+    assert report.expiries == {"retry too late": 1}
+    assert [error for error, _ in report.failures.elements()] == ["RuntimeError"]
+
+
+def test_a_task_that_expires_with_its_worker_drops_the_traceback_of_an_earlier_attempt():
+    task = attempt(explicit, ttl=60)
+    facts = transitions.Facts(now=task.expires_at, by="dead")
+    claimed = transitions.claim(task, facts, lease_id="1", lease_expires_at=facts.now)
+
+    lost = transitions.recover(claimed, facts)
+
+    assert (lost.expiry_reason, lost.last_traceback) == ("worker lost", None)

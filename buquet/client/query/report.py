@@ -78,7 +78,7 @@ class TypeReport:
     expiries: Counter[str] = field(factory=Counter)
     """The number of expired tasks by reason."""
     failures: Counter[tuple[str, str]] = field(factory=Counter)
-    """The number of failed tasks by the class and the place of their error."""
+    """The tasks that failed, or expired after a failure, by the class and place of their error."""
     retrying: Counter[tuple[str, str]] = field(factory=Counter)
     """Like `failures`, for the tasks that are pending after a failed attempt."""
     retries: int = 0
@@ -109,7 +109,7 @@ class TypeReport:
         if status is TaskStatus.EXPIRED:
             reason = re.sub(rf"^({expiry_reasons.DEPENDENCY}) \S+", r"\1", task.expiry_reason)
             _count(self.expiries, reason[:200] or "unknown", OTHER)
-        elif status is TaskStatus.FAILED:
+        if status is TaskStatus.FAILED or timing.has_expired_after_failure(task):
             _count_error(self.failures, task)
         elif is_retrying(task):
             _count_error(self.retrying, task)

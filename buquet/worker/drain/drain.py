@@ -346,7 +346,9 @@ class Drain:
         if task.id in self._agenda.held_tasks():
             return expiry_reasons.AT_LIMIT
         own = evolve(self._record, lease_expires_at=self._ledger.latest())
-        workers = [own, *self._ledger.workers.live(self._ledger.now(), but=own.id)]
+        now = self._ledger.now()
+        peers = self._ledger.workers.live(now, but=own.id)
+        workers = [own, *timing.workers_alive_for(task, peers, now)]
         return timing.why_late(task, self.heartbeat.control.paused, workers, own.queue_by_type)
 
     def _run(self, step: Step, loaded: Loaded, task: Task) -> None:

@@ -99,7 +99,7 @@ def count_by_hand(rows: list[dict[str, Any]], now: datetime) -> dict[str, Counte
         if status == "expired":
             reason = row["expiry_reason"] or "unknown"
             sums["dependency expired" if reason.startswith("dependency") else reason] += 1
-        if status == "failed":
+        if status in ("failed", "expired") and row["last_error"]:
             error = row["last_error"]
             sums[error.split(":")[0], error.split("(")[-1][:-1]] += 1
         if {"ended_at", "started_at"} <= at.keys() and at["started_at"] >= at["available_at"]:
