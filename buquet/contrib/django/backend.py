@@ -6,22 +6,19 @@ from collections.abc import Mapping, Sequence
 from contextlib import nullcontext, suppress
 from typing import Any
 
+from django.db import transaction
+
+from buquet.client.submit.unique import ON_COMMIT_SCOPE
 from buquet.clock import EPOCH
 from buquet.contrib.django import compat
 from buquet.contrib.django.compat import InvalidTask, Task, TaskResult, TaskResultDoesNotExist
 from buquet.contrib.django.config import QueueConfig, describe_bad_queue_name
 from buquet.contrib.django.handlers import handler_of_queue
-from buquet.contrib.django.results import django_task_of, find_task, is_django_task, result_of
-from buquet.contrib.django.task import (
-    EXTRA_SUBMIT_OPTIONS,
-    BuquetTask,
-    build_stored_call,
-    with_options,
-)
-from buquet.core.calls import DJANGO_PREFIX
+from buquet.contrib.django.on_commit import defer_until_commit, warn_once_of_early_enqueue
+from buquet.contrib.django.results import deferred_result, django_task_of, is_django_task, result_of
+from buquet.contrib.django.task import EXTRA_SUBMIT_OPTIONS, BuquetTask, build_stored_call
 from buquet.errors import InvalidOptions, TaskNotFound
 from buquet.handlers import resolve
-from buquet.handlers.options import SubmitOptions
 
 
 class BuquetBackend(QueueConfig, compat.BaseTaskBackend):  # type: ignore[misc]
@@ -64,7 +61,11 @@ class BuquetBackend(QueueConfig, compat.BaseTaskBackend):  # type: ignore[misc]
                 raise InvalidTask(str(error)) from error
 
     def enqueue(self, task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> TaskResult:
-        """Store a task. It is not part of a transaction: see `transaction.on_commit`.
+        """Store a task, either now or when the current transaction commits.
+
+        If you set `ENQUEUE_ON_COMMIT` to True and call this inside `atomic` on the default
+        database, it works like `submit_on_commit`. You can look up the result only after the
+        commit. If the task has a key, the result's id is empty, and you can't look it up at all.
 
         Raises:
             InvalidTask: if this backend does not take the task.
@@ -74,6 +75,16 @@ class BuquetBackend(QueueConfig, compat.BaseTaskBackend):  # type: ignore[misc]
         self.validate_task(task)
         task_type, input, options = build_stored_call(task, self, args, kwargs)
         queue = self.queue
+        # `submit_on_commit` calls a subclass's `enqueue` after the commit, perhaps of another
+        # database. If that call waited again, an unrelated rollback could lose its task.
+        is_committed = options.get("idempotency_scope") == ON_COMMIT_SCOPE
+        if transaction.get_connection().in_atomic_block and not is_committed:
+            if self._enqueue_on_commit is True:
+                call = task_type, input, options
+                task_id = defer_until_commit(call, using=None, is_from_enqueue=True)
+                return deferred_result(task, task_id, input)
+            if not self._has_commit_setting:
+                warn_once_of_early_enqueue(self.alias)
         # Receivers expect task_enqueued before task_started.
         with queue.immediate.deferring_runs() if queue.immediate else nullcontext():
             result = result_of(queue.submit(task_type, input, **options), task)
@@ -87,6 +98,11 @@ class BuquetBackend(QueueConfig, compat.BaseTaskBackend):  # type: ignore[misc]
             TaskResultDoesNotExist: if no task with this id was enqueued by this backend.
             StoreError: if the store can't be reached.
         """
+        if result_id == "" and self._enqueue_on_commit:
+            raise TaskResultDoesNotExist(
+                "This result has no id. With ENQUEUE_ON_COMMIT, that happens if you enqueue a task "
+                "with a key inside a transaction. If you need its result, enqueue it afterwards."
+            )
         try:
             stored = self.queue.get(result_id)
         except TaskNotFound as error:
@@ -97,23 +113,5 @@ class BuquetBackend(QueueConfig, compat.BaseTaskBackend):  # type: ignore[misc]
             )
         return result_of(stored, django_task_of(stored))
 
-
-def enqueue_through_backend(
-    task_type: str, input: Mapping[str, Any], options: SubmitOptions
-) -> None:
-    """Enqueue the result of `prepare` by calling `enqueue` on the task's backend.
-
-    This is for a backend that is not buquet's, or that overrides `enqueue`.
-    """
-    own, others = resolve.split(options, EXTRA_SUBMIT_OPTIONS)
-    task = with_options(
-        find_task(input["task"]),
-        {
-            **own,
-            "backend": input["backend"],
-            "queue_name": task_type.removeprefix(DJANGO_PREFIX),
-            "priority": others.get("priority", 0),
-            "run_after": others.get("schedule_at"),
-        },
-    )
-    task.get_backend().enqueue(task, input["args"], input["kwargs"])
+    def _overrides_enqueue(self) -> bool:
+        return type(self).enqueue is not BuquetBackend.enqueue

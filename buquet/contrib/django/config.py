@@ -32,6 +32,7 @@ STORE_OPTIONS = signature(connect).parameters.keys() - {"options"} | set(locatio
 
 _SUBMIT_OPTIONS = CommonOptions.__annotations__.keys()
 _KNOWN_OPTIONS = STORE_OPTIONS | _SUBMIT_OPTIONS | HANDLER_ONLY_OPTIONS
+_KNOWN_KEYS = {"BACKEND", "QUEUES", "OPTIONS", "ENQUEUE_ON_COMMIT"}
 
 
 class QueueConfig:
@@ -55,7 +56,9 @@ class QueueConfig:
             raise ImproperlyConfigured(f"{setting} must be a dict, not {options!r}.")
         self.queues: set[str] = set(names)
         self.options: Mapping[str, Any] = read_iterators(options)
-        self._unknown_keys = sorted(params.keys() - {"BACKEND", "QUEUES", "OPTIONS"})
+        self._enqueue_on_commit = params.get("ENQUEUE_ON_COMMIT", False)
+        self._has_commit_setting = "ENQUEUE_ON_COMMIT" in params
+        self._unknown_keys = sorted(params.keys() - _KNOWN_KEYS)
 
     @property
     def queue(self) -> Queue:
@@ -69,6 +72,8 @@ class QueueConfig:
             name = min(unknown)
             known = sorted(_KNOWN_OPTIONS)
             hint = did_you_mean(name.lower(), known) or f"Valid options: {', '.join(known)}."
+            if name.upper() == "ENQUEUE_ON_COMMIT":
+                hint = "Put ENQUEUE_ON_COMMIT next to BACKEND, outside OPTIONS."
             raise ConfigurationError(
                 f"Unknown option {name!r}. {resolve.OPTION_HINTS.get(name, hint)}"
             )
@@ -89,6 +94,10 @@ class QueueConfig:
         for name in self._unknown_keys:
             text = f"{self._setting_name(name)} has no effect. Put buquet's options in OPTIONS."
             yield checks.Warning(text, id="buquet.W001")
+        if not isinstance(self._enqueue_on_commit, bool):
+            setting = self._setting_name("ENQUEUE_ON_COMMIT")
+            text = f"{setting} must be True or False, not {self._enqueue_on_commit!r}."
+            yield checks.Error(text, id="buquet.E001")
         try:
             Registry(**self._select_options(_SUBMIT_OPTIONS | HANDLER_ONLY_OPTIONS))
             _queue = self.queue

@@ -7,8 +7,9 @@ queue names by serving some types. The path of the function is in the input.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from datetime import datetime
+from typing import Any
 
 from django.conf import settings
 from django.core.exceptions import SuspiciousOperation
@@ -127,6 +128,24 @@ def result_of(stored: StoredTask, task: Task) -> TaskResult:
     )
     object.__setattr__(result, "_return_value", stored.output)  # the only way: it is frozen
     return result
+
+
+def deferred_result(task: Task, task_id: str | None, input: Mapping[str, Any]) -> TaskResult:
+    """Return the `TaskResult` of a task that will be stored when its transaction commits."""
+    return TaskResult(
+        task=task,
+        id=task_id or "",
+        status=TaskResultStatus.READY,
+        enqueued_at=None,
+        started_at=None,
+        last_attempted_at=None,
+        finished_at=None,
+        args=input["args"],
+        kwargs=input["kwargs"],
+        backend=input["backend"],
+        errors=[],
+        worker_ids=[],
+    )
 
 
 def not_completed_error(stored: StoredTask) -> TaskNotCompleted | None:

@@ -13,7 +13,7 @@ from buquet.client.registry import missing_attribute_error
 from buquet.contrib.django import compat
 from buquet.contrib.django.compat import InvalidTask, Task, TaskResult, TaskResultMismatch
 from buquet.contrib.django.handlers import make_handler
-from buquet.contrib.django.results import register_former_paths
+from buquet.contrib.django.results import find_task, register_former_paths
 from buquet.core import payload
 from buquet.core.calls import DJANGO_PREFIX
 from buquet.core.iterables import read_iterators
@@ -170,6 +170,27 @@ def build_stored_call(
     if options.get("unique") or options.get("idempotency_key"):
         options.setdefault("idempotency_scope", task.module_path)
     return DJANGO_PREFIX + task.queue_name, input, cast(SubmitOptions, options)
+
+
+def enqueue_through_backend(
+    task_type: str, input: Mapping[str, Any], options: SubmitOptions
+) -> None:
+    """Enqueue the result of `prepare` by calling `enqueue` on the task's backend.
+
+    This is for a backend that is not buquet's, or that overrides `enqueue`.
+    """
+    own, others = resolve.split(options, EXTRA_SUBMIT_OPTIONS)
+    task = with_options(
+        find_task(input["task"]),
+        {
+            **own,
+            "backend": input["backend"],
+            "queue_name": task_type.removeprefix(DJANGO_PREFIX),
+            "priority": others.get("priority", 0),
+            "run_after": others.get("schedule_at"),
+        },
+    )
+    task.get_backend().enqueue(task, input["args"], input["kwargs"])
 
 
 def require_known_options(given: Iterable[str], others: Collection[str]) -> None:

@@ -21,6 +21,7 @@ INSTALLED_APPS = [
 TASKS = {  # for buquet
     "default": {
         "BACKEND": "buquet.contrib.django.backend.BuquetBackend",
+        "ENQUEUE_ON_COMMIT": True,  # inside a transaction, enqueue() waits for the commit
         "OPTIONS": {
             "max_retries": 50,  # for hours, to outlast an outage
             "retry_policy": RetryPolicy(initial_seconds=10, max_seconds=300),
