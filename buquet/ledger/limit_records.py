@@ -9,7 +9,7 @@ from functools import partial
 from attrs import evolve, frozen
 
 from buquet.core import codec, keys, slots
-from buquet.core.slots import LimitRecord
+from buquet.core.slots import Holder, LimitRecord
 from buquet.ledger.compare_and_set import PacedTries
 from buquet.ledger.shared_records import read_record, write_record
 from buquet.ledger.worker_records import WorkerRecords
@@ -51,11 +51,14 @@ class LimitRecords:
 
     def without_expired_holders(self, key: str, record: LimitRecord, now: datetime) -> LimitRecord:
         """Return a limit without the holders whose leases had expired at `now`."""
-        valid = (
-            holder
-            for holder in record.holders
-            if now < holder.until
-            or slots.worker_renews_slots(key, self._workers.read(holder.worker_id), now)
-            or now < self._workers.extension_end(holder.worker_id)
-        )
-        return evolve(record, holders=tuple(valid))
+
+        def is_valid(holder: Holder) -> bool:
+            if now < holder.until:
+                return True
+            worker = self._workers.read(holder.worker_id)
+            if slots.worker_renews_slots(key, worker, now):
+                return True
+            lapsed_at = max(holder.until, worker.lease_expires_at) if worker else holder.until
+            return now < self._workers.extension_end(holder.worker_id, lapsed_at)
+
+        return evolve(record, holders=tuple(filter(is_valid, record.holders)))

@@ -36,8 +36,8 @@ GONE_IF_SILENT_FOR = timedelta(minutes=10)
 MAX_TRIES = 5
 """How often a worker tries to write its own record if the conditional write keeps conflicting."""
 
-LeaseExtension = Callable[[str], datetime]
-"""Given a worker whose lease has lapsed, returns until when it still counts as alive."""
+LeaseExtension = Callable[[str, datetime], datetime]
+"""Given a worker's id and the end of its lapsed lease, returns until when it still counts as alive."""
 
 
 @define(eq=False)
@@ -156,10 +156,10 @@ class WorkerRecords:
             if worker
         }
 
-    def extension_end(self, worker_id: str) -> datetime:
+    def extension_end(self, worker_id: str, lapsed_at: datetime) -> datetime:
         """Return until when a worker keeps its tasks and slots, although its lease has lapsed."""
         extensions = self.extensions.copy().values()  # another thread may add or remove one
-        return max((extension(worker_id) for extension in extensions), default=EPOCH)
+        return max((extension(worker_id, lapsed_at) for extension in extensions), default=EPOCH)
 
     def has_cached_lease(self, worker_id: str, now: datetime) -> bool:
         """Return whether `leases` has found a lease, or an extension, that lasts beyond `now`."""
@@ -183,7 +183,8 @@ class WorkerRecords:
             record = self.read(worker_id)
             until = record.lease_expires_at if record else EPOCH
             if until <= now:
-                until = max(until, self.extension_end(worker_id))
+                lapsed_at = max(until, claimed_until)
+                until = max(until, self.extension_end(worker_id, lapsed_at))
             if len(self._leases) > 1000:
                 self._leases.clear()
                 self._lapsed.clear()

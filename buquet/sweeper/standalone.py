@@ -53,7 +53,7 @@ class StandaloneSweeper(Sweeper):
             extensions.pop(self, None)
             self._extension_end_by_worker = {}
 
-    def _extend_lease(self, worker_id: str) -> datetime:
+    def _extend_lease(self, worker_id: str, _lapsed_at: datetime) -> datetime:
         end = self._ledger.now() + LEASE_EXTENSION
         return self._extension_end_by_worker.setdefault(worker_id, end)
 

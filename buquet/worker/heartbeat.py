@@ -34,8 +34,14 @@ MAX_RETRY_PAUSE_SECONDS = 5.0
 command waits only briefly for the next beat."""
 
 EXTENSION_IN_LEASES = 0.75
-"""For how long after a late beat the worker takes nobody for dead. That beat may itself come a
+"""For how long after a late beat the worker extends lapsed leases. That beat may itself come a
 quarter of the default lease after an outage, so recovery is put off by one lease in all."""
+
+MAX_EXTENDING_BEATS = 4
+"""After this many of its own beats, a worker stops extending a lease that lapsed before them."""
+
+MIN_BEAT_GAP_IN_LEASES = 0.25
+"""Beats that are closer together count as one, or progress reports would cut an extension short."""
 
 LOCAL_PROGRESS_GAP_SECONDS = 0.25
 """The shortest pause between a beat and an extra beat that reports new progress."""
@@ -92,6 +98,10 @@ class Heartbeat:
     _own_pause_changes_read: int = field(default=0, init=False)
     _etag: str | None = field(default=None, init=False)
     _extension_end: datetime = field(default=EPOCH, init=False)
+    _recent_beats: tuple[datetime, ...] = field(
+        factory=lambda: (EPOCH,) * MAX_EXTENDING_BEATS, init=False
+    )
+    """When the last beats succeeded, oldest first."""
     _has_lapsed: bool = field(default=False, init=False)
     _is_stopped: bool = field(default=False, init=False)
     _woken: Event = field(
@@ -157,7 +167,8 @@ class Heartbeat:
         is_renewal = self._etag is not None
         self._etag = self._ledger.workers.write(self._record, self._etag)
         if is_renewal:  # now, since the new lease will hide that this beat was late
-            self._extension_end = self.extension_end()
+            self._extension_end = self._latest_extension_end()
+        self._count_beat()
         # With a margin, since the clocks of others may be a little ahead.
         if self._lease.has_lapsed(self._ledger.latest() + self._lease.span / 20):
             self._claims.lose_slots()
@@ -166,11 +177,24 @@ class Heartbeat:
         self._lease.expires_at = until
         self._has_lapsed = False
 
-    def extension_end(self) -> datetime:
-        """Return until when this worker takes over no task and no slot.
+    def _count_beat(self) -> None:
+        now = self._ledger.now()
+        # If the clock has been set back, times in its future must not stay here.
+        if abs(now - self._recent_beats[-1]) >= self._lease.span * MIN_BEAT_GAP_IN_LEASES:
+            self._recent_beats = (*self._recent_beats[1:], now)
 
-        Whatever has held up its own heartbeat has probably held up those of its peers too.
+    def extension_end(self, _worker_id: str, lapsed_at: datetime) -> datetime:
+        """Return until when this worker leaves its tasks and slots to a peer with a lapsed lease.
+
+        Whatever has held up its own heartbeat has probably held up those of its peers too. But a
+        live peer would have come back within a few beats. Without that bound, a worker that is
+        often late would never recover a task.
         """
+        if lapsed_at < min(self._recent_beats):
+            return EPOCH
+        return self._latest_extension_end()
+
+    def _latest_extension_end(self) -> datetime:
         now = self._ledger.now()
         if self._lease.allows_claims(now):
             return self._extension_end

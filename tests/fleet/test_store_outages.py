@@ -179,6 +179,39 @@ def test_a_shared_slot_outlasts_an_outage(fleet, fault, workers):
 
 
 @LONG
+@either_fault
+def test_a_series_of_outages_repeats_no_task(fleet, fault):
+    ids = start_tasks_for_outage(fleet, 4, 450)
+
+    for _ in range(6):
+        outage(fleet, fault, 70)
+        fleet.run(6)
+
+    assert_each_ran_once(fleet, ids)
+
+
+def test_frequent_progress_reports_do_not_shorten_an_extension(fleet):
+    fleet.start(threads=1)
+    task_id, holder = start_task(fleet)
+
+    def report_progress(seconds, context):
+        while True:
+            context.report_progress(0.5)
+            context.queue.store.clock.sleep(1)
+
+    fleet.handler = report_progress
+    fleet.start(sweep_interval=2)
+    fleet.submit(0)
+    fleet.run(10)
+
+    outage(fleet, "refuses", 50)
+    outage(fleet, "refuses", 35, only=holder)
+    fleet.run(10)
+
+    assert not fleet.queue.get(task_id).lost_count
+
+
+@LONG
 def test_late_tasks_expire_while_leases_are_extended(fleet):
     start_apart(fleet, 4)
     task_id, holder = start_task(fleet)
@@ -260,6 +293,41 @@ def test_a_sweep_returns_to_a_parked_batch_whose_lease_it_has_extended(fleet):
     outage(fleet, "refuses", 75)
 
     assert seconds_until_recovered(fleet, task_id) <= LEASE
+
+
+def keep_suspending(fleet, process, seconds, every):
+    for start in range(1, 12 * LEASE, every):
+        fleet.engine.at(fleet.engine.time + start, partial(process.pause, seconds))
+
+
+@pytest.mark.parametrize("limits", [pytest.param({}, marks=HEAVY), ONE_AT_A_TIME])
+def test_a_worker_that_is_often_suspended_takes_over_from_a_dead_peer(fleet, limits):
+    fleet.start(limits=limits)
+    task_id, holder = start_task(fleet)
+    fleet.start(limits=limits)
+    fleet.run(5)
+    keep_suspending(fleet, fleet.processes[1], 32, every=40)
+
+    holder.die()
+
+    assert seconds_until_recovered(fleet, task_id) < 5 * LEASE
+    fleet.run(LEASE)
+    assert len(fleet.contexts) == 2
+
+
+@LONG
+def test_a_stalling_worker_with_the_turn_to_sweep_recovers_a_parked_batch(fleet):
+    fleet.start(types=("other",))
+    fleet.run(5)
+    fleet.start()
+    task_id, holder = start_task(fleet)
+    fleet.run(340)
+    fleet.start()
+    keep_suspending(fleet, fleet.processes[0], 32, every=40)
+
+    holder.die()
+
+    assert seconds_until_recovered(fleet, task_id) < 5 * LEASE
 
 
 def task_of_a_dead_worker(fleet):

@@ -195,6 +195,8 @@ class Plan:
     store: str = ""
     """`s3` or `sqlite`. By default S3, whose commits are shared with every other seed."""
     checks_progress: bool = False
+    checks_recovery: bool = False
+    """Whether nothing but late heartbeats can keep its workers from recovering a task."""
     has_slow_journal: bool = False
     """Whether the journal's requests take time. Otherwise they shift no other event of a run."""
     tenants: int = 0
@@ -288,6 +290,8 @@ def _scene(seed: int) -> Plan:
         return _rejections(seed, chance)
     if seed % 128 == 42:  # a quarter of the seeds of `_lost_answers`
         return _unknown_claims(seed, chance)
+    if seed % 128 == 96:  # half of the seeds of `_store_outages`
+        return _stalls(seed, chance)
     rare = {4: _old_words, 8: _drifting, 12: _listings}
     corners = {0: _deadlines, 1: _lapses, 3: _strays, 5: _held, 7: _long_work}
     if seed % 128 in (75, 107):  # half of the seeds of `_keys`
@@ -723,6 +727,21 @@ def _store_outages(seed: int, chance: random.Random) -> Plan:
         for worker in workers
     )
     return Plan(seed, actors, fates)
+
+
+def _stalls(seed: int, chance: random.Random) -> Plan:
+    """Draw a plan in which a worker dies, and every other heartbeat of its only peer is late."""
+    submit = Act(1.0, "submit", scripts=((("ok", 70.0), ("ok", 1.0)),))
+    actors = (
+        Actor("producer", "producer", acts=(submit,)),
+        Actor("dying", "worker", poll=1.0, dies=8.0, **draw_clock(chance)),
+        Actor("stalling", "worker", begins=5.0, **draw_clock(chance)),
+    )
+    fates = tuple(
+        Fate("stalling", call, "pause_before", round(chance.uniform(3, 6), 3), among="put workers")
+        for call in range(2, 24, 2)
+    )
+    return Plan(seed, actors, fates, checks_recovery=True)
 
 
 def _deadlines(seed: int, chance: random.Random) -> Plan:

@@ -248,7 +248,7 @@ class Run:
         hooks.workers[self._settings.id] = HookCallers(self.dispatcher.call_hooks, outside_pool)
         if not getattr(self._ledger.store.clock, "is_fake", False):
             extensions = self._ledger.workers.extensions
-            extensions[self._settings.id] = lambda _: self.heartbeat.extension_end()
+            extensions[self._settings.id] = self.heartbeat.extension_end
         for _ in range(self._settings.threads):
             start(Group.POOL, self.pool.do_jobs_until_closed)
         start(Group.GUARDS, partial(self.heartbeat.run, self.claims), "heartbeat")

@@ -270,6 +270,13 @@ add(
     returns(EPOCH),
 )
 add(
+    "recovery",
+    "each late heartbeat extends every lapsed lease",
+    "worker.heartbeat.Heartbeat._count_beat",
+    skip,
+)
+add("outage", "one heartbeat ends all extensions", "worker.heartbeat.MAX_EXTENDING_BEATS", 1)
+add(
     "outage",
     "a sweeper takes a worker for dead at first sight",
     "sweeper.standalone.StandaloneSweeper._extend_lease",
