@@ -37,7 +37,7 @@ MAX_TRIES = 5
 """How often a worker tries to write its own record if the conditional write keeps conflicting."""
 
 LeaseExtension = Callable[[str, datetime], datetime]
-"""Given a worker's id and the end of its lapsed lease, returns until when it still counts as alive."""
+"""Given a worker's id and when its lease lapsed, returns until when it still counts as alive."""
 
 
 @define(eq=False)

@@ -277,7 +277,7 @@ def _scene(seed: int) -> Plan:
         return _backlogs(seed, chance)
     rarest = {2: _full_disk, 6: _long_waits, 10: _lost_answers, 14: _broken_submits, 17: _crowds}
     rarest |= {
-        0: _store_outages if seed % 64 == 32 else _deadlines,
+        0: {32: _store_outages, 96: _stalls}.get(seed % 128, _deadlines),
         9: _stops if seed % 64 == 9 else _slow_hooks,
         11: _keys,
         25: _schedules,
@@ -290,8 +290,6 @@ def _scene(seed: int) -> Plan:
         return _rejections(seed, chance)
     if seed % 128 == 42:  # a quarter of the seeds of `_lost_answers`
         return _unknown_claims(seed, chance)
-    if seed % 128 == 96:  # half of the seeds of `_store_outages`
-        return _stalls(seed, chance)
     rare = {4: _old_words, 8: _drifting, 12: _listings}
     corners = {0: _deadlines, 1: _lapses, 3: _strays, 5: _held, 7: _long_work}
     if seed % 128 in (75, 107):  # half of the seeds of `_keys`
