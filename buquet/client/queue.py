@@ -162,6 +162,15 @@ class Queue:
             SubmitUnclear: if it is unclear whether the task is stored.
             StoreError: if the task is not stored.
         """
+        return self._submit(task_type, input, options)
+
+    def _submit(
+        self,
+        task_type: str,
+        input: Any,
+        options: SubmitOptions,
+        scheduled_for: datetime | None = None,
+    ) -> Task:
         with self._deferring_runs():
             # A unique submit may expire the task that had its key, which makes hooks due.
             with (
@@ -171,6 +180,8 @@ class Queue:
                 item = self.intake.item(
                     task_type, input, self.intake.options(task_type, input, options)
                 )
+                if scheduled_for:
+                    item = evolve(item, scheduled_for=scheduled_for)
                 started_at = self.store.clock.monotonic() if self._is_bucket else None
                 # In immediate mode each thread runs its own batches.
                 if self._batching and not (item.is_unique or item.needs or self.immediate):
@@ -525,7 +536,8 @@ class Queue:
     def resubmit(self, task_id: str, **options: Unpack[SubmitOptions]) -> Task:
         """Submit a new task with the type, input and options of one that has ended.
 
-        The deadline, schedule and key are not copied: pass new ones.
+        The deadline, due time and key are not copied: pass new ones. The copy of a schedule's run
+        keeps its `scheduled_for`.
 
         Raises:
             TaskNotFound: if no task has this id.
@@ -534,7 +546,10 @@ class Queue:
         """
         task = self.ledger.fill(self._change(task_id, "resubmit", None))
         copy = self.intake.copy_of(task, options)
-        return self.submit(task.declared_type, copy.input_with_default_flags, **copy.options)
+        input = copy.input_with_default_flags
+        if copy.scheduled_for:  # `submit`, which a subclass may override, has no option for it
+            return self._submit(task.declared_type, input, copy.options, copy.scheduled_for)
+        return self.submit(task.declared_type, input, **copy.options)
 
     def resubmit_many(
         self,

@@ -640,3 +640,43 @@ def test_a_run_that_was_missed_overnight_expires_with_no_worker() -> None:
     Sweeper(queue).sweep_once()
 
     assert [task.expiry_reason for task in queue.list()] == ["no worker"]
+
+
+@pytest.mark.parametrize("is_planned_ahead", [True, False])
+def test_scheduled_for_is_the_same_in_every_attempt_and_copy(is_planned_ahead: bool) -> None:
+    world = World()
+    worker = world.worker()
+    queue = worker.queue
+    seen = []
+
+    @worker.task("close")
+    def close(input: None, context: Any) -> None:
+        seen.append(context.task.scheduled_for)
+        raise ConnectionError
+
+    queue.schedules.save("books", "close", cron="59 23 * * *", timezone="Asia/Tokyo", max_retries=1)
+    if is_planned_ahead:
+        queue.schedules.plan(timedelta(days=1))
+    world.clock.advance(days=1)
+    queue.schedules.plan()
+    [run] = queue.list()
+
+    worker.drain()
+    world.clock.advance(minutes=5)
+    worker.drain()
+    copy = queue.resubmit(run.id, max_retries=0, unique="books")
+    queue.replay(run.id)
+    worker.drain()
+    queue.resubmit_many([copy.id])
+    worker.drain()
+
+    assert [each.isoformat() for each in seen] == ["2026-01-01T14:59:00+00:00"] * 5
+    assert run.headers == copy.headers == {}
+
+
+def test_scheduled_for_is_none_unless_a_schedule_planned_the_task() -> None:
+    queue = World().queue()
+    queue.schedules.save("books", "close", cron="@yearly")
+
+    assert queue.submit("close", delay=60).scheduled_for is None
+    assert queue.schedules.trigger("books").scheduled_for is None

@@ -262,6 +262,7 @@ def test_schedules_go_on_without_repeating_a_run(old):
     old.sweep()
     assert old.run("report") == ["hourly"]
     assert old.get("planned").status == "completed"
+    assert plain(old.get("planned").scheduled_for) == old.tasks["planned"]["available_at"]
 
     old.clock.advance(hours=1)
     old.sweep()

@@ -3,10 +3,12 @@
 import os
 import subprocess
 import sys
+from datetime import UTC, datetime, timedelta
 
 import pytest
 
 from buquet import Registry, RescheduleError, RetryPolicy, Worker, connect
+from buquet.testing import FakeClock
 from tests.released import RELEASES
 from tests.released.code import released_package
 
@@ -169,3 +171,33 @@ def test_the_last_release_resumes_a_task_in_its_chosen_queue_and_forgets_its_inp
     ended = queue.get(task.id)
     assert (ended.output, ended.queue_name) == ([70_000, {"row": 2}], "bulk"), printed
     assert (ended.input, ended.is_input_forgotten, ended.last_progress) == (None, True, None)
+
+
+def save_a_missed_schedule(queue):
+    """Save a daily schedule whose first run was due an hour ago. Return that time."""
+    due = datetime.now(UTC).replace(microsecond=0) - timedelta(hours=1)
+    with connect(path=queue.store.path, clock=FakeClock(due - timedelta(hours=1))) as earlier:
+        earlier.schedules.save("daily", "size", "abc", every=timedelta(days=1), starts_at=due)
+    return due
+
+
+def test_0_8_runs_our_scheduled_tasks_and_keeps_their_planned_time(queue, old):
+    due = save_a_missed_schedule(queue)
+    queue.schedules.plan()
+    [run] = queue.list()
+    queue.cancel(run.id)
+    queue.resubmit(run.id)
+    queue.replay(run.id)
+    steps = "(worker := buquet.Worker(queue)).task('size')(len), worker.run(burst=True)"
+
+    printed = old("f10c27e3", steps)
+
+    assert [(task.output, task.scheduled_for) for task in queue.list()] == [(3, due)] * 2, printed
+
+
+def test_a_run_that_0_8_planned_late_has_its_planned_time(queue, old):
+    due = save_a_missed_schedule(queue)
+
+    assert old("f10c27e3", "queue.schedules.plan()") == "1"
+
+    assert [task.scheduled_for for task in queue.list()] == [due]

@@ -43,6 +43,7 @@ SELECTABLE_FIELDS = (
     "declared_type",
     "outcome",
     "ended_at",
+    "scheduled_for",
     "expiry_reason",
     "cancel_reason",
     "depends_on",
@@ -185,6 +186,7 @@ def as_json(task: Task, names: Sequence[str] = ()) -> dict[str, Any]:
     if not names:
         return {name: value for name, value in document.items() if name not in _SENSITIVE_FIELDS}
     document["ended_at"] = rfc3339(task.ended_at) if task.ended_at else None
+    document["scheduled_for"] = rfc3339(task.scheduled_for) if task.scheduled_for else None
     return {name: document[name] if name in document else getattr(task, name) for name in names}
 
 

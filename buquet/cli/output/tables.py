@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 
 _TIME_FIELDS = (
     "created_at",
+    "scheduled_for",
     "available_at",
     "started_at",
     "completed_at",
