@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
 from datetime import datetime, timedelta
 
 from buquet.client.queue import Queue
 from buquet.clock import Event
-from buquet.sweeper.sweeper import Sweeper, SweepReport
+from buquet.ledger.reader import ListedEntry
+from buquet.sweeper.sweeper import Sweeper, SweepReport, Visit
 
 LEASE_EXTENSION = timedelta(seconds=17)
 """How long a worker has for a heartbeat, once a sweep has found its lease lapsed. After an outage,
@@ -34,24 +36,48 @@ class StandaloneSweeper(Sweeper):
         self._wait = stop.wait if stop else queue.store.clock.sleep
         self._interval_seconds = interval.total_seconds()
         self._extension_end_by_worker: dict[str, datetime] = {}
+        self._has_waited = False
+        self._idle_visits: dict[str, Visit] | None = None
+        """In a full sweep, the visits that found no running task, by entry key. Without them, it
+        would read the whole backlog again after the wait."""
 
     def _sweep(self, report: SweepReport, ahead: timedelta, *, full: bool) -> None:
         extensions = self._ledger.workers.extensions
         if self._ledger.journal:  # only buckets have one
             extensions[self] = self._extend_lease
+            self._idle_visits = {} if full else None
         try:
             super()._sweep(report, ahead, full=full)
             for pause in self._pauses_until_extensions_end():
                 self._wait(pause)
                 if self._should_stop():
                     return
-                # The next sweep counts these anew.
+                self._has_waited = True
+                # The next sweep counts these anew, but a full one doesn't retry unreadable batches.
                 report.backlog = {}
-                report.errors = 0
+                if not full:
+                    report.errors = 0
                 super()._sweep(report, ahead, full=full)
         finally:
             extensions.pop(self, None)
             self._extension_end_by_worker = {}
+            self._has_waited = False
+            self._idle_visits = None
+
+    def _visit(self, found: ListedEntry) -> Visit:
+        if self._idle_visits is None:
+            return super()._visit(found)
+        if earlier_visit := self._idle_visits.get(found.entry.key):
+            return earlier_visit
+        left, done = super()._visit(found)
+        entry, pending = left or (found.entry, None)
+        if pending is None or pending == entry.count or entry.is_waiting:
+            self._idle_visits[found.entry.key] = left, Counter()
+        return left, done
+
+    def _repair(self, report: SweepReport) -> None:
+        if not self._has_waited:
+            super()._repair(report)
 
     def _extend_lease(self, worker_id: str, _lapsed_at: datetime) -> datetime:
         end = self._ledger.now() + LEASE_EXTENSION

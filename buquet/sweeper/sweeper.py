@@ -55,7 +55,7 @@ _T = TypeVar("_T")
 _R = TypeVar("_R")
 _Group = tuple[str, str, str, bool]
 """The stored and declared type of some tasks, their name, and whether their entry has a limit."""
-_Visit = tuple[tuple[Entry, int | None] | None, Counter[str]]
+Visit = tuple[tuple[Entry, int | None] | None, Counter[str]]
 
 
 @public
@@ -190,10 +190,7 @@ class Sweeper:
         if self._should_stop():  # the counts of the backlog are incomplete
             return
         if full:
-            report.add(repair_index(self._ledger))
-            self._delete_old_store_test_objects(now, report)
-            if report.visited:
-                self._ledger.control.request_rescan()
+            self._repair(report)
         self._forget_long_dead_workers(lapsed, now, report)
         self._next_visits = {
             key: (visit_at, not_pending)
@@ -276,7 +273,7 @@ class Sweeper:
             else:
                 count(found.entry, pending)
 
-    def _visit_in_rounds(self, chosen: Iterator[ListedEntry]) -> Iterator[_Visit]:
+    def _visit_in_rounds(self, chosen: Iterator[ListedEntry]) -> Iterator[Visit]:
         """Visit batches, and let hooks catch up whenever a few dozen tasks may have expired.
 
         Otherwise the visiting threads would run far ahead of slow hooks, and a stop would lose
@@ -412,7 +409,7 @@ class Sweeper:
                 yield result
                 self._hooks.catch_up()
 
-    def _visit(self, found: ListedEntry) -> _Visit:
+    def _visit(self, found: ListedEntry) -> Visit:
         """Settle a listed batch. Return its remaining tasks, and counts for the report.
 
         The remaining tasks are an entry and its number of pending tasks, or None if all have ended.
@@ -531,6 +528,12 @@ class Sweeper:
             self._next_visits[key] = visit_at, not_pending
 
     # --- full sweeps
+
+    def _repair(self, report: SweepReport) -> None:
+        report.add(repair_index(self._ledger))
+        self._delete_old_store_test_objects(self._sweep_began_at, report)
+        if report.visited:
+            self._ledger.control.request_rescan()
 
     def _delete_old_store_test_objects(self, now: datetime, report: SweepReport) -> None:
         """Delete the test objects of workers that died while testing the store at startup."""

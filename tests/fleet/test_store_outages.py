@@ -355,6 +355,24 @@ def test_a_sweep_command_expires_at_once_and_recovers_within_twenty_seconds(flee
     assert (report.expired, report.recovered, report.backlog["other"].ready) == (1, 1, 1)
 
 
+def test_a_full_sweep_reads_only_running_batches_again_after_its_wait(fleet):
+    task_of_a_dead_worker(fleet)
+    waiting_id = fleet.submit(0, "other")
+    ended_id = fleet.queue.cancel(fleet.submit(0, "other")).id
+    reports = command(fleet, lambda queue: StandaloneSweeper(queue).sweep_once(full=True))
+    fleet.run(10)
+    requests = []
+    fleet.cloud.fault = requests.append
+
+    fleet.run(15)
+
+    [report] = reports
+    assert (report.recovered, report.backlog["other"].ready) == (1, 1)
+    assert not any(each.running for each in report.backlog.values())
+    assert requests
+    assert not [each for each in requests if waiting_id in each.key or ended_id in each.key]
+
+
 def test_a_sweep_command_does_not_wait_for_a_dead_worker_without_tasks(fleet):
     task_of_a_dead_worker(fleet)
     command(fleet, sweep)
