@@ -190,6 +190,8 @@ _WHOLE_ID = re.compile(r"(?:[0-9a-f]-?){32}", re.IGNORECASE)
 _SHORT_ID = re.compile(r"[0-9a-f]{4}[0-9a-f-]{0,31}", re.IGNORECASE)
 _CSV_HEADING = re.compile(r"(?:task[ _-]?)?ids?|sep=", re.IGNORECASE)
 _CSV_DELIMITER = re.compile(r"[,;]")
+_FIELD_SEPARATOR = re.compile(r"[,;\s]")
+_NUMBER_OR_DATE = re.compile(r"-?\d[\d-]{3,30}")
 
 
 def _with_ids_from_stdin(given: Iterable[str]) -> list[str]:
@@ -209,11 +211,18 @@ def _ids_from_stdin() -> Iterator[str]:
     if text.lstrip().startswith(("[", "{")):
         raise InvalidOptions("Expected ids on stdin, but got JSON. Pass one id per line.")
     ignored: list[str] = []
+    ambiguous_patterns = _ambiguous_first_fields(text)
     for cells in _csv_rows(text):
         if whole := [cell for cell in cells if _WHOLE_ID.fullmatch(cell)]:
             yield from whole  # beside these, digits in the first cell are a row or order number
         elif cells and cells[0] and not any(map(_CSV_HEADING.fullmatch, cells)):
             first, *others = cells[0].split()
+            is_ambiguous = any(pattern.fullmatch(first) for pattern in ambiguous_patterns)
+            if is_ambiguous and not _WHOLE_ID.fullmatch(first):
+                raise InvalidOptions(
+                    f"{first!r} on stdin could be a short task id, or another value such as a row "
+                    "number. Nothing was changed. Pass only the column with the task ids."
+                )
             yield first
             yield from filter(_WHOLE_ID.fullmatch, others)
             ignored += (
@@ -225,6 +234,19 @@ def _ids_from_stdin() -> Iterator[str]:
             f"Ignored {ignored[0]!r}{more}: after the first field of a line, only whole ids count. "
             "Put each short id on its own line."
         )
+
+
+def _ambiguous_first_fields(text: str) -> list[re.Pattern[str]]:
+    """Return the patterns of first fields that are unsafe to read as short ids in this input.
+
+    A table's first column may hold row numbers, which would match the ids of unrelated tasks.
+    """
+    lines = [line.strip(" \r\"'") for line in text.split("\n")]
+    if any(_WHOLE_ID.search(line) and not _WHOLE_ID.match(line) for line in lines):
+        return [_NUMBER_OR_DATE, _SHORT_ID]  # the task ids are in a later column
+    if any(_FIELD_SEPARATOR.search(line) and not _CSV_HEADING.fullmatch(line) for line in lines):
+        return [_NUMBER_OR_DATE]
+    return []
 
 
 def _csv_rows(text: str) -> Iterator[list[str]]:

@@ -81,7 +81,53 @@ def test_only_the_ids_in_a_list_are_read(cli, queue, text, encoding):
 def test_a_short_id_that_is_ignored_is_named(cli, queue):
     a, b = (queue.submit("a").id[:8] for _ in range(2))
 
-    assert f"Ignored '{b}'" in cli("cancel", "-", input=f"{a} {b}").stderr
+    assert f"Ignored '{b}'" in cli("cancel", "-", input=f"{a}…0000 {b}").stderr
+
+
+@pytest.fixture
+def number(queue):
+    """Four decimal digits that are the short id of a task."""
+    while not (start := queue.submit("unrelated").id[:4]).isdecimal():
+        pass
+    return start
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "id\ttask_id\n{number}\t{whole}\n",
+        '"{number}"\t"{whole}"\n',
+        "{whole}\n{number} {whole}\n",
+        " id | task_id\n----+----\n {number} | {whole}\n",
+        "id,task_id\n1,{whole}\n{number},\n",
+        "id;task_id\n{number};{short}\n",
+        "{number}\tAnn\n",
+        "2026-01-05 {short}\n",
+        "c0ffee\t{whole}\n",
+    ],
+)
+def test_another_column_is_not_taken_for_short_ids(cli, queue, number, text):
+    whole = queue.submit("a").id
+
+    result = cli("cancel", "-", input=text.format(number=number, whole=whole, short=whole[:8]))
+
+    assert (result.exit_code, list(queue.list("cancelled"))) == (2, [])
+    assert "only the column" in result.stderr
+
+
+def test_a_row_number_is_not_taken_for_a_dependency(cli, queue, number):
+    row = f"{number}\t{queue.submit('a').id}"
+
+    result = cli("submit", "-t", "join", "--depends-on", "-", input=row)
+
+    assert (result.exit_code, list(queue.list(task_type="join"))) == (2, [])
+
+
+def test_a_short_id_of_decimal_digits_is_read_from_a_single_column(cli, queue, number):
+    result = cli("cancel", "-", input=f"Task ID\n{number} \n")
+
+    assert result.exit_code == 0
+    assert [task.id[:4] for task in queue.list("cancelled")] == [number]
 
 
 TASKS = [{"type": "a", "input": "Zoë"}, {"type": "a", "input": 2}]
