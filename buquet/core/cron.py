@@ -104,14 +104,26 @@ def _expand_wrapping_range(field: _CronField, term: str) -> str:
 def pitfall_warnings(line: str, timezone: str) -> Iterator[str]:
     """Yield warnings about a valid cron expression or time zone that is easy to misread."""
     for field, text in zip(_FIELDS, parse_cron(line).split(), strict=True):
-        found = re.fullmatch(r"(?:\*|\d+|0-59|0-23)/(\d+)", text)
-        if found and len(field.values) % int(found[1]):
+        if any(_is_uneven_step(field, term) for term in text.split(",")):
             yield (
                 f"{text} in the {field.name} field is not a fixed interval, because cron starts "
                 f"counting again after {field.values[-1]}. {_INTERVAL_ADVICE}"
             )
     if timezone in ("EST", "MST"):
         yield f"{timezone} has no daylight saving time. For that, name a city: America/New_York."
+
+
+def _is_uneven_step(field: _CronField, term: str) -> bool:
+    """Return whether a term such as `*/45` or `MON/2` looks like a fixed interval, but isn't."""
+    found = re.fullmatch(r"(\*|\w+)(?:-(\w+))?/(\d+)", term)
+    if not found or len(field.values) % int(found[3]) == 0:
+        return False
+    if found[2] is None:
+        return True
+    # `field.number` doesn't know 7 for Sunday.
+    first, last = (int(end) if end.isdecimal() else field.number(end) for end in found.group(1, 2))
+    # A partial range, such as `MON-FRI/2`, shows that the gap is intended.
+    return first is not None and last is not None and last - first + 1 >= len(field.values)
 
 
 def parse_cron(text: str) -> str:
