@@ -11,7 +11,6 @@ import logging
 import os
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from tempfile import TemporaryDirectory
 
 from attrs import frozen
 from prometheus_client import (
@@ -26,6 +25,7 @@ from prometheus_client.core import GaugeMetricFamily
 from buquet.clock import SystemClock
 from buquet.errors import BuquetError
 from buquet.events.lazy_metrics import MULTIPROCESS_DIR_ENV_VAR
+from buquet.process.temporary import temporary_folder
 
 logger = logging.getLogger(__name__)
 
@@ -77,7 +77,7 @@ def serving_summed_metrics(
     if port is None:
         yield lambda _: {}
         return
-    with TemporaryDirectory(prefix="buquet-metrics-", ignore_cleanup_errors=True) as folder:
+    with temporary_folder("metrics") as folder:
         registry = CollectorRegistry()
         multiprocess.MultiProcessCollector(registry, folder)
         registry.register(_StartTime(SystemClock().now().timestamp()))

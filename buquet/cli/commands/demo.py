@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import os
 import sys
-import tempfile
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -30,6 +29,7 @@ from buquet.core.retry import RetryPolicy
 from buquet.errors import PermanentError, RetryableError
 from buquet.handlers.options import SubmitOptions
 from buquet.process.exits import FAILED
+from buquet.process.temporary import temporary_folder
 from buquet.system import EXPORT_COMMAND
 from buquet.worker import TaskContext, Worker
 
@@ -161,7 +161,7 @@ def demo(session: Session) -> None:
     Example: buquet demo
     """
     with (
-        tempfile.TemporaryDirectory(prefix="buquet-demo-") as folder,
+        temporary_folder("demo") as folder,
         _silence_log(),
         connect(f"sqlite:///{Path(folder) / 'queue.db'}") as queue,
     ):
