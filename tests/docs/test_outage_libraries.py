@@ -77,7 +77,7 @@ class Site:
             assert code.count(written) == 1
             code = code.replace(written, own)
         self.names = {"__name__": "site", "Buquet": Buquet}
-        exec(re.sub(r"(?<=timeout[=(])10", str(timeout), code), self.names)
+        exec(re.sub(r"(?<=timeout[=(])60", str(timeout), code), self.names)
         tasks = self.names["tasks"]
         tasks.task("code")(lambda: None)
 
@@ -277,8 +277,8 @@ def test_an_api_that_does_not_answer_pauses_its_type(request, outage):
 
 
 @with_clients
-@pytest.mark.parametrize(("status", "uses_retries"), [(429, False), (503, True)])
-def test_a_busy_api_is_always_given_a_pause(site, buquet_clock, status, uses_retries):
+@pytest.mark.parametrize("status", [429, 503])
+def test_a_busy_api_is_always_given_a_pause(site, buquet_clock, status):
     useless = [None, "0", "-1", "0.5", "Wed, 21 Oct 2015 07:28:00 GMT"]
     seconds_by_header = {"7": 7, "1798000000": HOUR, **dict.fromkeys(useless, 60)}
     site.server.status = status
@@ -292,7 +292,21 @@ def test_a_busy_api_is_always_given_a_pause(site, buquet_clock, status, uses_ret
         buquet_clock.advance(seconds=HOUR)
     site.server.status = 200
 
-    assert site.drain(sms) == [("completed", len(seconds_by_header) if uses_retries else 0)]
+    assert site.drain(sms) == [("completed", len(seconds_by_header))]
+
+
+@pytest.mark.parametrize("library", ["requests"])
+def test_a_message_that_always_gets_a_429_stops_pausing_its_type(site, buquet_clock):
+    site.server.status = 429
+    site.server.listen()
+    sms = site.names["send_sms"].using(max_retries=2).submit("Hello")
+
+    for _ in range(3):
+        site.drain()
+        buquet_clock.advance(seconds=HOUR)
+
+    assert site.drain(sms) == [("failed", 2)]
+    assert not site.pauses()
 
 
 @with_clients

@@ -19,12 +19,13 @@ PATIENCE = 90
 
 
 def site_files(port):
-    """Return the recipe for Django, and its settings. Only the backoff is shorter."""
+    """Return the recipe for Django, and its settings. The backoff and the timeout are shorter."""
     [recipe] = python_under(PAGE, "Retrying until it is back")
     recipe = recipe.replace("tasks = Registry()", "from buquet.contrib.django import tasks")
     [deliver] = python_under(PAGE, "In Django")
     guard = f"assert django.core.mail.get_connection().port == {port}"
     settings = f"globals().pop('MAILERS', None)\nEMAIL_HOST, EMAIL_PORT = '127.0.0.1', {port}\n"
+    settings += "EMAIL_TIMEOUT = 10\n"
     settings += "TASKS['default']['OPTIONS']['retry_policy'] = RetryPolicy(max_seconds=5)\n"
     return {
         "shop/tasks.py": "\n".join([recipe, deliver, guard]),

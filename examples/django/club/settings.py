@@ -64,5 +64,5 @@ TIME_ZONE = "UTC"
 # Mails become files in the folder `mail`.
 EMAIL_BACKEND = "django.core.mail.backends.filebased.EmailBackend"
 EMAIL_FILE_PATH = BASE_DIR / "mail"
-EMAIL_TIMEOUT = 10  # with a real mail server, a call that hangs would keep its thread
+EMAIL_TIMEOUT = 60  # with a real mail server, a call that hangs would keep its thread
 DEFAULT_FROM_EMAIL = "club@example.org"
