@@ -52,6 +52,10 @@ KEYS_BETWEEN_STOP_CHECKS = 250
 KEYS_EXAMINED_PER_SWEEP = 5 * PAGE
 """How many of the store's keys one sweep examines for pruning."""
 
+JOURNAL_SECONDS_PER_SWEEP = 20.0
+"""For how long one sweep deletes old journal records. A million take ten minutes, during which the
+sweeper would plan no schedules."""
+
 LOCK_DURATION = timedelta(hours=1)
 """How long other workers wait before they take over from a pruning worker that has died."""
 
@@ -127,6 +131,7 @@ class Pruner:
         self._may_warn = not is_dry and is_bucket(ledger.store)
         self._remaining_keys: Iterator[Listed] = iter(())
         self._next_pass_at = EPOCH
+        self._has_old_records = False
         self._spared_keys: set[str] = set()
         # One lock per age, so that workers that keep tasks for longer don't block this one.
         self._lock = Lock(ledger, f"prune-{format_duration(older_than)}")
@@ -181,17 +186,20 @@ class Pruner:
     def prune_some(self, should_stop: Callable[[], bool] = lambda: False) -> PruneReport:
         """Examine the next few thousand keys, and prune what is old enough.
 
-        Once all keys have been examined, do nothing until a day after that pass began.
+        It also deletes old journal records for a limited time. Once both jobs are complete, it does
+        nothing until a day after that pass began.
         """
         report = PruneReport()
         now = self._ledger.now()
         try:
             page = list(islice(self._remaining_keys, KEYS_EXAMINED_PER_SWEEP))
             if not page and now >= self._next_pass_at:
-                self._prune_journal(should_stop)  # first, since a burst never finishes a long pass
+                self._has_old_records = True
                 self._remaining_keys = self._walk_from_random_key()
                 self._next_pass_at = now + PAUSE_BETWEEN_PRUNE_PASSES
                 page = list(islice(self._remaining_keys, KEYS_EXAMINED_PER_SWEEP))
+            if self._has_old_records:  # first, since a burst never finishes a long pass
+                self._prune_some_records(should_stop)
         except BuquetError:
             # After a failure, this generator would continue behind keys that it has not seen.
             self._remaining_keys = iter(())
@@ -203,6 +211,16 @@ class Pruner:
         if not should_stop():
             self.warn_if_store_is_unsuitable()
         return report
+
+    def _prune_some_records(self, should_stop: Callable[[], bool]) -> None:
+        clock = self._ledger.store.clock
+        ends_at = clock.monotonic() + JOURNAL_SECONDS_PER_SWEEP
+
+        def is_time_up() -> bool:
+            return should_stop() or clock.monotonic() >= ends_at
+
+        self._prune_journal(is_time_up)
+        self._has_old_records = is_time_up()
 
     def _walk_from_random_key(self) -> Iterator[Listed]:
         """Iterate over all keys, starting at a random batch and wrapping around.
@@ -248,7 +266,7 @@ class Pruner:
         self._delete([each for each in results if isinstance(each, _PrunableBatch)], report)
 
     def _prune_journal(self, should_stop: Callable[[], bool] = lambda: False) -> None:
-        """Delete all old records. That reads no object, so it needs no limit for one sweep."""
+        """Delete old records, a page at a time."""
         if self._is_dry or not self._ledger.journal:
             return
         first_old_key = journal.key_before(earlier(self._ledger.now(), self._older_than))
