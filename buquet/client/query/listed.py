@@ -138,7 +138,11 @@ class ListedCandidates:
         """Find the unfinished batches that have likely changed since their entries were written."""
         entries = [each.entry for each in self._lister.index.entries if each.entry]
         batch_ids = {entry.batch_id for entry in entries}
-        if len(batch_ids) > FEW_READS and self._lister.is_small:
+        now = self._lister.store.now()
+        started_count = sum(may_be_started(entry, now) for entry in entries)
+        # Even a small bucket has thousands of keys, which take longer to list than a few reads.
+        needed_reads = len(batch_ids) if self._wants_final else started_count
+        if needed_reads > MAX_PROBED_BATCHES and self._lister.is_small:
             objects = self._objects_of(batch_ids)
             if self._wants_final and math.isinf(self._lister.meter.most):
                 self._probed_ids = batch_ids
@@ -148,13 +152,13 @@ class ListedCandidates:
             batch_ids = {each.batch_id for each in objects[:MAX_PROBES_IN_SMALL_BUCKET]}
         elif len(batch_ids) > MAX_PROBED_BATCHES:
             running = running_batch_ids(self._workers)
-            batch_ids = set(likely_started(entries, running, self._lister.store.now()))
+            batch_ids = set(likely_started(entries, running, now))
         self._probed_ids |= batch_ids
         return probe(self._ledger, batch_ids)
 
     def _objects_of(self, batch_ids: Collection[str]) -> list[CandidateBatch]:
         """Return those of some batches that have an object, by their last change."""
-        if len(batch_ids) > FEW_READS and self._lister.is_small:
+        if len(batch_ids) > MAX_PROBED_BATCHES and self._lister.is_small:
             return [each for each in self._lister.objects if each.batch_id in batch_ids]
         return probe(self._ledger, batch_ids)
 

@@ -632,6 +632,53 @@ def test_a_prune_leaves_no_older_record_and_hides_no_task_that_it_keeps(bucket, 
     assert_recent_lists(bucket, cutoff - DAY)
 
 
+def test_a_long_journal_is_pruned_over_several_sweeps(bucket, monkeypatch):
+    monkeypatch.setattr("buquet.client.prune.PAGE", 2)
+    work_for(bucket, 8)
+    bucket.clock.advance(days=2)
+    record_count = len(records(bucket))
+    queue = bucket.queue()
+    delete = queue.store.delete
+
+    def delete_slowly(keys):
+        bucket.clock.advance(seconds=10)
+        delete(keys)
+
+    monkeypatch.setattr(queue.store, "delete", delete_slowly)
+    sweeper = Sweeper(queue, threads=1, prune_after=DAY)
+
+    assert sweeper.sweep_once().pruned
+    assert len(records(bucket)) == record_count - 4 > 0
+
+    for _ in range(record_count // 4):
+        sweeper.sweep_once()
+    assert not records(bucket)
+
+
+@pytest.mark.parametrize(
+    ("status", "count", "delay"),
+    [("pending", 15, DAY), ("pending", 60, DAY), ("pending", 15, None), ("running", 15, None)],
+)
+@pytest.mark.usefixtures("is_small")
+def test_a_list_of_few_unfinished_tasks_does_not_list_finished_batches(
+    bucket, status, count, delay, monkeypatch
+):
+    work_for(bucket, 2)
+    queue = bucket.queue()
+    queue.submit_many([("fax", None)] * count, batch_size=1, delay=delay)
+    prefixes = set()
+    list_keys = queue.store.list
+
+    def note_prefix(prefix, **options):
+        prefixes.add(prefix)
+        return list_keys(prefix, **options)
+
+    monkeypatch.setattr(queue.store, "list", note_prefix)
+
+    assert_same_tasks(list(queue.list(status)), bucket.stored(status=status))
+    assert keys.BATCHES not in prefixes
+
+
 def test_the_journal_holds_no_input_or_header(bucket):
     with bucket.queue() as queue:
         queue.submit_many([("mail", "secret")] * 2, batch_size=1, headers={"user": "secret"})
