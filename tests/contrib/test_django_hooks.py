@@ -220,7 +220,12 @@ def test_a_connection_that_only_the_hook_needed_is_closed(queue, database):
 
 
 @pytest.mark.parametrize("database", ["postgres"], indirect=True)
-def test_a_hook_replaces_its_callers_connection_after_a_restart(queue, database, postgres):
+@pytest.mark.parametrize("is_pooled", [False, True])
+def test_a_hook_replaces_its_callers_connection_after_a_restart(
+    queue, database, postgres, is_pooled, monkeypatch
+):
+    if is_pooled:  # Django then skips its health check
+        monkeypatch.setattr(type(database), "close_if_health_check_failed", lambda _: None)
     queue.on_cancelled(lambda task: save_refund(1))
     postgres.control("restart")
 

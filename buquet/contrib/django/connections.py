@@ -8,12 +8,14 @@ import sys
 import threading
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager, suppress
+from functools import partial
 from itertools import count
 from typing import Any, cast
 from weakref import finalize
 
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext
 from django.db import connections
+from django.db.backends.base.base import BaseDatabaseWrapper
 
 from buquet.events.hooks import is_idle_worker_thread
 
@@ -95,10 +97,17 @@ def _connections_without_autocommit() -> Iterator[Any]:
 def _checking_health(connection: Any) -> Iterator[None]:
     """Turn on `CONN_HEALTH_CHECKS`, or a sweeper's hooks would fail for good after a restart."""
     before = connection.health_check_enabled, connection.health_check_done
+    original_check = connection.close_if_health_check_failed
     connection.health_check_enabled, connection.health_check_done = True, False
+    # With a pool, Django's PostgreSQL backend skips the check. It relies on the pool, which can't
+    # check a connection that the caller has held since its first query.
+    connection.close_if_health_check_failed = partial(
+        BaseDatabaseWrapper.close_if_health_check_failed, connection
+    )
     try:
         yield
     finally:
+        connection.close_if_health_check_failed = original_check
         connection.health_check_enabled, connection.health_check_done = before
 
 
