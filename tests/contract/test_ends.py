@@ -597,6 +597,11 @@ def test_an_end_is_reported_once(scene, end, script, caplog):
 
     task = scene.queue.get(scene.task.id)
     assert task.status == end.status
+    if "timeout" in script:
+        assert (task.error_type, task.error_message) == (
+            "TimeoutError",
+            "it ran for longer than 0.2 seconds.",
+        )
     assert callers >= set(end.scripts[script].split())
     assert [hook for task_id, hook in scene.calls if task_id == task.id] == end.hooks.split()
     assert [each for each, _ in scene.signals] == [task.id] * (end.has_signal and scene.is_django)

@@ -5,6 +5,7 @@ import socket
 import threading
 
 import pytest
+from attrs import evolve
 
 from buquet import RetryPolicy
 from buquet.client.query.report import report_on
@@ -131,3 +132,31 @@ def test_a_task_that_expires_with_its_worker_drops_the_traceback_of_an_earlier_a
     lost = transitions.recover(claimed, facts)
 
     assert (lost.expiry_reason, lost.last_traceback) == ("worker lost", None)
+
+
+@pytest.mark.parametrize("file", ["mail.py", "mail (1).py"])
+@pytest.mark.parametrize(
+    "message", ["User nobody not found.", "", "a: b (c.py:1)", "two\nlines\n", "open (", "(x)"]
+)
+def test_error_type_and_message_are_those_of_the_exception(message, file):
+    module = {}
+    exec(compile("def fail(input): raise LookupError(input)", file, "exec"), module)
+
+    task = attempt(module["fail"], input=message)
+
+    assert (task.error_type, task.error_message) == ("LookupError", message)
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        None,
+        "worker lost: web-1 stopped responding and its lease expired.",
+        "It was rescheduled more than 3 times.",
+        "Waiting for a worker with newer code: no such argument (region)",
+    ],
+)
+def test_an_error_without_an_exception_has_no_type(error):
+    task = evolve(attempt(explicit), last_error=error)
+
+    assert (task.error_type, task.error_message) == (None, error)

@@ -44,6 +44,8 @@ SELECTABLE_FIELDS = (
     "outcome",
     "ended_at",
     "scheduled_for",
+    "error_type",
+    "error_message",
     "expiry_reason",
     "cancel_reason",
     "depends_on",

@@ -6,9 +6,9 @@ import re
 from pathlib import PureWindowsPath
 from typing import NamedTuple
 
+from buquet.core import error_text
 from buquet.core.model import Task
 
-_ERROR = re.compile(r"(worker lost|\w{1,200})(?:: .*?)?(?: \(([^()]{1,200})\))?", re.DOTALL)
 _FRAME = re.compile(r'^  File "([^<\n].*)", line (\d+)', re.MULTILINE)
 
 # The paths are those of the worker's machine, so only their form can tell whose code it is.
@@ -25,10 +25,10 @@ class _Frame(NamedTuple):
 
 def class_and_place(task: Task) -> tuple[str, str] | None:
     """Return the error's class, and the innermost line of the user's code; None if unknown."""
-    found = _ERROR.fullmatch(task.last_error or "")
+    found = error_text.split(task.last_error or "")
     if found is None:
         return None
-    error_class, place = found.groups("")
+    error_class, _, place = found
     if frames := _user_frames(task):
         innermost = frames[-1]
         file_name = PureWindowsPath(innermost.path).name  # it knows both separators
