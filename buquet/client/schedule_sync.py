@@ -8,6 +8,7 @@ from contextlib import suppress
 
 from attrs import evolve, frozen
 
+from buquet.client import hints
 from buquet.client.queue import Queue
 from buquet.client.schedules import MAX_SCHEDULE_WRITE_TRIES, Periodic
 from buquet.concurrency.fan_out import act_on_each
@@ -69,7 +70,7 @@ def describe_undeclared(names: Iterable[str]) -> str:
     """Return a message that lists schedules no longer declared, and says how to delete them."""
     return (
         f"These schedules are still stored, but no longer declared: {', '.join(names)}. "
-        "Delete them with `buquet schedule sync --prune`."
+        f"Delete them with `{hints.program()} schedule sync --prune`."
     )
 
 

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import logging
 import os
+import shlex
 import sys
 import threading
 from collections.abc import Callable, Iterable
@@ -31,6 +32,7 @@ from attrs import evolve
 from flask import Flask, current_app, has_app_context, request_started
 from flask.cli import ScriptInfo, with_appcontext
 
+from buquet.client import hints
 from buquet.client.intake import NewTask
 from buquet.client.queue import Queue, connect
 from buquet.client.registry import Registry
@@ -242,6 +244,7 @@ class Buquet(Registry):
 class _AppWorker(Worker):
     engines: Callable[[], Iterable[Any]]
 
+    @hints.using_program(hints.FLASK_PROGRAM)
     def _run_until(self, ends_at: float, *, burst: bool) -> RunReport:
         if _has_sqlalchemy():
             from buquet.contrib import sqlalchemy_sessions  # noqa: PLC0415 -- it is optional
@@ -346,5 +349,14 @@ def _command(script: ScriptInfo, arguments: tuple[str, ...]) -> None:
         if value := options.get(name):
             os.environ[variable] = value
     os.environ["BUQUET_APP"] = WORKER_IMPORT_PATH
-    with within(Site(queue, WORKER_IMPORT_PATH)):
+    with within(Site(queue, WORKER_IMPORT_PATH)), hints.using_program(_program_as_typed(script)):
         main(arguments)
+
+
+def _program_as_typed(script: ScriptInfo) -> str:
+    """Return the start of the command line, such as `flask --app shop buquet`."""
+    name = click.get_current_context().find_root().info_name or "flask"
+    if name.endswith(".py"):
+        name = f"python {name}"
+    app = script.app_import_path
+    return f"{name} --app {shlex.quote(app)} buquet" if app else f"{name} buquet"

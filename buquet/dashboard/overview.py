@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from datetime import datetime
 from functools import partial
 
+from buquet.client import hints
 from buquet.client.query.stats import Counts, Stats, old_workers_warning, total, total_late
 from buquet.core import texts
 from buquet.core.backlog import Backlog
@@ -25,7 +26,7 @@ MAX_TASKS_SHOWN_PER_WORKER = 20
 
 ESTIMATE_NOTE = "~ marks estimates: there are too many tasks to read them all."
 PARTIAL_COUNT_NOTE = (
-    "+ means that there may be more, also of other types. The command buquet stats counts all."
+    "+ means that there may be more, also of other types. The command {program} stats counts all."
 )
 
 UNKNOWN_QUEUE_NOTE = "The sums leave out the types whose queue no live worker reports."
@@ -71,7 +72,7 @@ def overview(view: View) -> Page:
             _queue_table(view, found) if stats.has_named_queues else None,
             _type_table(view, found),
             note(ESTIMATE_NOTE) if stats.is_estimate or stats.sampled else None,
-            note(PARTIAL_COUNT_NOTE) if stats.cut else None,
+            note(PARTIAL_COUNT_NOTE.format(program=hints.program())) if stats.cut else None,
             None if is_paused else _bulk_pause_form(view, found),
             _limit_table(view, stats) if stats.limits else None,
             tag.h2("Workers"),

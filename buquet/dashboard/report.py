@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from http import HTTPStatus
 from itertools import islice
 
+from buquet.client import hints
 from buquet.client.query.report import (
     STATUSES,
     UNIQUE_KEY_CAVEAT,
@@ -44,7 +45,9 @@ def report(view: View) -> Page:
     total = texts.count(sum(each.tasks.total() for each in reports.values()), "task")
     partial = tag.p(
         f"This report covers only a part of the queue: {total}. ",
-        tasks.further_link(view, further, "read everything with the command buquet report"),
+        tasks.further_link(
+            view, further, f"read everything with the command {hints.program()} report"
+        ),
         class_="warning",
     )
     body = markup(

@@ -10,6 +10,7 @@ from itertools import islice
 from operator import attrgetter
 from typing import Any
 
+from buquet.client import hints
 from buquet.client.change.actions import ACTIONS
 from buquet.client.query.inspector import expand_batch_prefix_to_task_id
 from buquet.client.query.listing import MAX_FIRST_PAGE_REQUESTS
@@ -151,7 +152,9 @@ def _partial_search_note(view: View, examined: int, further: int, *, has_found: 
         "Only part of this queue was searched, so tasks may be missing, also newer ones. "
         if has_found
         else f"Nothing yet in the first {texts.count(examined, 'task')}. ",
-        further_link(view, further, "search everything with the command buquet list --all"),
+        further_link(
+            view, further, f"search everything with the command {hints.program()} list --all"
+        ),
         class_="warning",
     )
 

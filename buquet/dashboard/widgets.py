@@ -10,6 +10,7 @@ from typing import Any
 
 from attrs import frozen
 
+from buquet.client import hints
 from buquet.client.change.actions import ACTIONS
 from buquet.client.query.stats import LateCount
 from buquet.client.queue import Queue
@@ -81,7 +82,7 @@ def short_id(task_id: str) -> str:
 
 def late_tasks_warning(late: LateCount) -> Markup | None:
     """Return a warning about late tasks that wait for a sweep, if any."""
-    advice = late.advice("the command buquet sweep")
+    advice = late.advice(f"the command {hints.program()} sweep")
     return warning(f"{late.notice} {advice}") if late.notice else None
 
 

@@ -20,6 +20,7 @@ from buquet.core.texts import clean
 from buquet.core.times import rfc3339
 from buquet.events.hooks import current_task
 from buquet.process import stderr
+from buquet.process.library_logs import hide_botocore_info
 from buquet.system import HAS_POSIX_STDERR
 from buquet.worker.execute.tracebacks import shortened_for_log
 
@@ -166,6 +167,7 @@ def log_to_stderr(
         ours.setLevel(logging.DEBUG if debug else level)
     root = logging.getLogger()
     if root.handlers and log_format is None:
+        hide_botocore_info()
         return
     console = _make_handler(log_format, with_pid=with_pid)
     _remove_console_handlers(root)

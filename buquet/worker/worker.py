@@ -17,6 +17,7 @@ from typing import Any, TypeVar, Unpack
 
 from attrs import evolve
 
+from buquet.client import hints
 from buquet.client.draining.loop import ImmediateMode, Loop, WorkerStarter
 from buquet.client.prune import Pruner
 from buquet.client.queue import Queue
@@ -522,8 +523,9 @@ class Worker(HookDecorators):
             logger.warning(
                 "The bucket %r keeps versions, so each task leaves old versions and delete "
                 "markers, which can slow down listings or hide tasks. Prefer a bucket without "
-                "versions, or check this one with buquet doctor.",
+                "versions, or check this one with %s doctor.",
                 store.bucket,
+                hints.program(),
             )
 
     def _warn_if_unable_to_prune(self) -> None:

@@ -21,6 +21,7 @@ from attrs import evolve
 from buquet.cli.options import flag, number, option
 from buquet.cli.output import show
 from buquet.cli.session import Session, warn_if_store_has_no_queue
+from buquet.client import hints
 from buquet.client.queue import Queue
 from buquet.clock import SystemClock
 from buquet.errors import ConfigurationError, StoreError
@@ -41,6 +42,12 @@ class _DashboardServer(ThreadingMixIn, WSGIServer):
     def __init__(self, host: str, port: int) -> None:
         self.address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
         super().__init__((host, port), _SilentRequestHandler)
+        self._program = hints.program()
+
+    def finish_request(self, request: Any, client_address: Any) -> None:
+        """Handle a request. Its thread doesn't inherit the program's name for hints."""
+        with hints.using_program(self._program):
+            super().finish_request(request, client_address)
 
     def server_bind(self) -> None:
         """Bind to the address without the usual DNS lookup, which may be slow."""

@@ -24,6 +24,7 @@ from buquet.cli.commands.store_checks import (
 from buquet.cli.output import show
 from buquet.cli.output.pauses import pause_notice
 from buquet.cli.session import Session
+from buquet.client import hints
 from buquet.client.query.stats import Stats, total_late
 from buquet.client.queue import Queue
 from buquet.client.schedule_sync import describe_undeclared, undeclared_schedules
@@ -58,9 +59,7 @@ def doctor(session: Session) -> None:
     with session.queue(is_new=True) as queue:
         site = session.site
         site_findings = site.checks() if site and site.queue is queue else ()
-        for finding in chain(
-            examine_queue(queue, is_site=bool(site)), starmap(ok_or_problem, site_findings)
-        ):
+        for finding in chain(examine_queue(queue), starmap(ok_or_problem, site_findings)):
             found.append(finding)
             if not session.as_json:
                 _show_finding(finding)
@@ -77,11 +76,11 @@ def _show_finding(finding: Finding) -> None:
         show.print_fields(finding.level, finding.check, texts.clean(finding.text))
 
 
-def examine_queue(queue: Queue, *, is_site: bool = False) -> Iterator[Finding]:
+def examine_queue(queue: Queue) -> Iterator[Finding]:
     """Check the store and, if it works, its contents."""
     stats = cache(queue.stats)  # on S3, counting takes many requests
     checks = {
-        "workers": lambda _: _check_workers(queue, is_site=is_site),
+        "workers": _check_workers,
         "handlers": lambda _: _check_types_without_worker(queue, stats),
         "threads": lambda _: _check_threads(queue, stats),
         "outcomes": _check_outcomes,
@@ -106,14 +105,10 @@ def _with_error_as_finding(name: str, findings: Iterator[Finding]) -> Iterator[F
         yield Finding(Level.FAIL, name, str(error))
 
 
-def _check_workers(queue: Queue, *, is_site: bool) -> Iterator[Finding]:
+def _check_workers(queue: Queue) -> Iterator[Finding]:
     versions = Counter(each.version for each in live_workers(queue))
     alive = versions.total()
-    command = (
-        "manage.py buquet worker, or flask buquet worker"
-        if is_site
-        else "buquet worker MODULE:ATTR"
-    )
+    command = f"{hints.program()} worker{hints.worker_argument('MODULE:ATTR')}"
     fault = f"No workers are running, so no tasks will run. Start one: {command}."
     yield ok_or_problem("workers", "" if alive else fault, f"{texts.count(alive, 'worker')} alive.")
     if versions.keys() - {VERSION}:
@@ -177,7 +172,8 @@ def _check_overdue_tasks(queue: Queue, stats: GetStats) -> Iterator[Finding]:
     yield ok_or_problem("due tasks", fault, fine)
     late = total_late(found)
     if late.notice:
-        yield ok_or_problem("deadlines", f"{late.notice} {late.advice('buquet sweep')}", "")
+        advice = late.advice(f"{hints.program()} sweep")
+        yield ok_or_problem("deadlines", f"{late.notice} {advice}", "")
 
 
 def _check_index(queue: Queue) -> Iterator[Finding]:
@@ -185,12 +181,12 @@ def _check_index(queue: Queue) -> Iterator[Finding]:
     fault = (
         f"A sample has {texts.count(missing, 'unfinished batch', 'unfinished batches')} without an "
         "entry, as after a copy with another tool. No worker finds their tasks until you run "
-        "buquet sweep --full."
+        f"{hints.program()} sweep --full."
     )
     stale = queue.inspector.count_stale_entries(MAX_ENTRIES_CHECKED)
     harmless = (
-        f"{stale} of the first {MAX_ENTRIES_CHECKED} entries are stale. buquet sweep --full "
-        "removes them, but they do no harm."
+        f"{stale} of the first {MAX_ENTRIES_CHECKED} entries are stale. "
+        f"{hints.program()} sweep --full removes them, but they do no harm."
     )
     yield ok_or_problem(
         "index", fault if missing else "", harmless if stale else "No stale entries."
@@ -199,7 +195,7 @@ def _check_index(queue: Queue) -> Iterator[Finding]:
 
 def _check_pauses(queue: Queue) -> Iterator[Finding]:
     paused = queue.paused()
-    fault = pause_notice(paused, pause_ends(paused), queue.now(), "buquet resume")
+    fault = pause_notice(paused, pause_ends(paused), queue.now(), f"{hints.program()} resume")
     yield ok_or_problem("pauses", fault if paused else "", "Nothing is paused.")
 
 
@@ -218,12 +214,14 @@ def _check_schedules(queue: Queue) -> Iterator[Finding]:
     if served and unserved:
         faults.append(
             f"No running worker handles the tasks of {', '.join(unserved)}. Start one, or use "
-            "`buquet schedule delete`."
+            f"`{hints.program()} schedule delete`."
         )
     late = [each.name for each in schedules if (each.next_run(each.planned_until) or now) < now]
     if late:
         advice = "Let the workers sweep, or start" if served else "Start a worker, or"
-        faults.append(f"Runs of {', '.join(late)} are overdue. {advice} `buquet sweeper`.")
+        faults.append(
+            f"Runs of {', '.join(late)} are overdue. {advice} `{hints.program()} sweeper`."
+        )
     for fault in faults:
         yield Finding(Level.WARN, "schedules", fault)
     if not faults:

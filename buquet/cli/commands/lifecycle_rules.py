@@ -8,6 +8,7 @@ from typing import Any
 
 from attrs import frozen
 
+from buquet.client import hints
 from buquet.core import keys
 from buquet.core.payload import MAX_PAYLOAD_BYTES
 from buquet.store.bucket import CLOCK_PROBE_KEY
@@ -65,7 +66,8 @@ class LifecycleRules:
         if longer:
             yield (
                 f"A rule deletes objects under {first} and leaves those under {longer}, which "
-                "belong to the same tasks. Put the same rule on all three, or use buquet prune."
+                "belong to the same tasks. Put the same rule on all three, or use "
+                f"{hints.program()} prune."
             )
         elif ages[first] < math.inf and self._expiry_days(JOURNAL) == math.inf:
             yield f"A rule deletes finished tasks, but {JOURNAL} grows for ever. Put it there too."

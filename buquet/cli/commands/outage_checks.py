@@ -8,6 +8,7 @@ from collections.abc import Collection, Iterator
 from datetime import datetime, timedelta
 
 from buquet.cli.commands.store_checks import Finding, Level
+from buquet.client import hints
 from buquet.client.query.stats import Stats
 from buquet.core import texts
 from buquet.core.attempts import failing_types
@@ -84,8 +85,8 @@ def check_outcomes(workers: Collection[WorkerRecord], now: datetime) -> Iterator
     for name, failures, attempts, last_failure_at in failing:
         fault = (
             f"{failures} of the last {attempts} attempts of {name} have failed, most recently "
-            f"{texts.relative(last_failure_at, now)}. To see why, run buquet report --since 15m "
-            f"--type {shlex.quote(name)}. If its service is down, pause the type."
+            f"{texts.relative(last_failure_at, now)}. To see why, run {hints.program()} report "
+            f"--since 15m --type {shlex.quote(name)}. If its service is down, pause the type."
         )
         yield Finding(Level.WARN, "outcomes", fault)
     # Without a worker nothing is known, and "ok" would mislead.

@@ -15,6 +15,7 @@ from buquet.cli.output import show
 from buquet.cli.output.pauses import describe_pauses
 from buquet.cli.selection import import_app_for_queue_names
 from buquet.cli.session import Session
+from buquet.client import hints
 from buquet.client.query.stats import old_workers_warning
 from buquet.client.queue import Queue
 from buquet.core import texts
@@ -51,7 +52,9 @@ def pause(
     Example: buquet pause send_reminder --duration 30m
     """
     if duration == timedelta(0):
-        raise InvalidOptions("--duration must be above 0. To end a pause, run: buquet resume")
+        raise InvalidOptions(
+            f"--duration must be above 0. To end a pause, run: {hints.program()} resume"
+        )
     names = split_names(queue_name)
     with session.queue(is_new=True) as queue:
         path = getattr(queue.store, "path", None)
@@ -70,8 +73,8 @@ def pause(
         known.discard(None)
         if task_type in known - queues.keys() - served - waiting:
             raise InvalidOptions(
-                f"{task_type!r} is a queue, not a task type. Run: buquet pause --queue-name "
-                f"{task_type}"
+                f"{task_type!r} is a queue, not a task type. Run: {hints.program()} pause "
+                f"--queue-name {task_type}"
             )
         queue.pause(task_type, queue_name=names, duration=duration)
         stored = queue.paused() if duration else None  # a longer pause may have won
@@ -80,7 +83,7 @@ def pause(
     _print_pauses(session, _names_of_pauses(task_type, names), stored, now)
     if task_type not in {None, ALL_TASK_TYPES, *served, *queues, *waiting}:
         show.note("Check the spelling. No task with this name is waiting.")
-        show.note(f"If it is a queue, run: buquet pause --queue-name {task_type}")
+        show.note(f"If it is a queue, run: {hints.program()} pause --queue-name {task_type}")
     if unknown := [name for name in names or () if name not in known]:
         show.note(f"Check the spelling. No live worker knows the queue {', '.join(unknown)}.")
     notice = old_workers_warning(alive)
@@ -113,7 +116,7 @@ def resume(session: Session, *, task_type: TaskType = None, queue_name: QueueNam
         show.note("Nothing was paused." if ends_all else f"{', '.join(asked)} was not paused.")
     for key in left:
         argument = key.replace(QUEUE_PAUSE_PREFIX, "--queue-name ")
-        show.warn(f"{key} is still paused. To end that, run: buquet resume {argument}")
+        show.warn(f"{key} is still paused. To end that, run: {hints.program()} resume {argument}")
 
 
 def _pauses_left_after_resume(

@@ -12,6 +12,7 @@ from buquet.cli.options import QueueNames, Statuses, duration, flag, option, spl
 from buquet.cli.output import show
 from buquet.cli.selection import select
 from buquet.cli.session import Session
+from buquet.client import hints
 from buquet.core.texts import count
 from buquet.errors import ConfigurationError
 from buquet.process.exits import FAILED
@@ -79,7 +80,9 @@ def compact(session: Session) -> None:
     with session.queue() as queue:
         store = queue.store
     if not isinstance(store, SqliteStore):
-        raise ConfigurationError("Only a SQLite file can be compacted. On S3, use buquet prune.")
+        raise ConfigurationError(
+            f"Only a SQLite file can be compacted. On S3, use {hints.program()} prune."
+        )
     store.close()
     compact_file(store.path)
     size = store.path.stat().st_size

@@ -16,6 +16,7 @@ from buquet.cli.output.pauses import print_pause_notice
 from buquet.cli.output.tables import truncate, truncate_middle
 from buquet.cli.selection import select, warn_about_unknown_queues
 from buquet.cli.session import Session
+from buquet.client import hints
 from buquet.client.query.stats import Counts, Stats, total, total_late
 from buquet.client.queue import Queue
 from buquet.core import texts
@@ -215,7 +216,7 @@ def _footnotes(found: Stats) -> Iterator[Text]:
     if found.is_estimate or found.sampled:
         yield Text("~ is an estimate.", "dim")
     if found.cut:
-        yield Text("+ means that there may be more: `buquet stats` counts all.", "dim")
+        yield Text(f"+ means that there may be more: `{hints.program()} stats` counts all.", "dim")
 
 
 def _column_widths(rows: Sequence[tuple[str, ...]], width: int) -> tuple[int, list[int]]:

@@ -15,6 +15,7 @@ from attrs import frozen
 from rich.filesize import decimal
 
 from buquet.cli.commands.lifecycle_rules import LifecycleRules
+from buquet.client import hints
 from buquet.errors import StoreError, StoreUnsuitable
 from buquet.store import MemoryStore, Store
 from buquet.store.check import (
@@ -142,7 +143,10 @@ def _check_sqlite_file(store: SqliteStore) -> Iterator[Finding]:
     has_log = header[18:19] == bytes([_SQLITE_HEADER_WAL_VERSION])
     # Pruning does not shrink the file, but SQLite reuses the free pages that its header counts.
     free = int.from_bytes(header[16:18]) * int.from_bytes(header[36:40])
-    fault = f"{text} Delete old tasks, so that their space is reused: buquet prune --older-than 30d"
+    fault = (
+        f"{text} Delete old tasks, so that their space is reused: "
+        f"{hints.program()} prune --older-than 30d"
+    )
     yield ok_or_problem("file", fault if size - free > SQLITE_SIZE_WARNING_BYTES else "", text)
     may_write = os.access(path.parent, os.W_OK | os.X_OK) and os.access(path, os.W_OK)
     fault = (
@@ -156,7 +160,10 @@ def _check_sqlite_file(store: SqliteStore) -> Iterator[Finding]:
     yield _check_sqlite_version()
     is_large = size >= time_index.MAX_BYTES_INDEXED_IN_USE  # or a worker adds the index
     if is_large and not store.select(time_index.SELECT_TIME_INDEX):
-        text = "Lists read every finished task. Stop all processes, and run: buquet compact"
+        text = (
+            "Lists read every finished task. Stop all processes, and run: "
+            f"{hints.program()} compact"
+        )
         yield Finding(Level.WARN, "index by time", text)
 
 
@@ -224,7 +231,7 @@ def _check_bucket_settings(store: S3Store) -> Iterator[Finding]:
     found = read_settings(store)
     yield Finding(Level.OK, "region", f"{found.region or 'none'}, at {found.endpoint}")
     if found.failure:
-        text = f"They could not be read: {found.failure}. Run buquet doctor again."
+        text = f"They could not be read: {found.failure}. Run {hints.program()} doctor again."
         yield Finding(Level.WARN, "bucket settings", text)
     rules = None if found.rules is None else LifecycleRules(found.rules, store.prefix)
     if found.versioning is not None:

@@ -6,6 +6,7 @@ from collections.abc import Collection, Mapping
 from datetime import datetime
 
 from buquet.cli.output import show
+from buquet.client import hints
 from buquet.core import texts
 from buquet.core.records import ALL_TASK_TYPES, QUEUE_PAUSE_PREFIX
 
@@ -31,7 +32,7 @@ def print_pause_notice(
     """Print on stderr which task types or queues are paused, since that explains why tasks wait."""
     if not paused:
         return
-    command = "buquet resume"
+    command = f"{hints.program()} resume"
     if len(paused) == 1 and ALL_TASK_TYPES not in paused:
         [name] = paused
         command += " " + texts.clean(name).replace(QUEUE_PAUSE_PREFIX, "--queue-name ")

@@ -14,6 +14,7 @@ from operator import attrgetter
 
 from attrs import evolve
 
+from buquet.client import hints
 from buquet.client.query import counting, listing
 from buquet.client.query.arguments import HandlerLookup
 from buquet.client.query.changes import BatchChanges
@@ -53,7 +54,7 @@ class NotAnId(TaskNotFound):
 
     def __str__(self) -> str:
         return shortened(
-            f"{self.task_id!r} is not a task id. `buquet list` shows the ids. "
+            f"{self.task_id!r} is not a task id. `{hints.program()} list` shows the ids. "
             "To filter tasks, use options such as --type and --status."
         )
 

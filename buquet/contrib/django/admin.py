@@ -14,6 +14,7 @@ from django.template.response import TemplateResponse
 from django.urls import path
 from django.utils.safestring import SafeString
 
+from buquet.client import hints
 from buquet.client.queue import Queue
 from buquet.contrib.django.loading import load_site
 from buquet.contrib.django.models import Task
@@ -53,6 +54,7 @@ class TaskAdmin(admin.ModelAdmin):  # type: ignore[misc]  # Django has no types
             path("<path:page>", page, name="buquet_task_page"),
         ]
 
+    @hints.using_program(hints.DJANGO_PROGRAM)
     def page(self, request: HttpRequest, page: str = "") -> HttpResponse:
         """Render a dashboard page in the admin's layout, if the user may view tasks."""
         if not self.has_view_permission(request):

@@ -19,6 +19,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.template.autoreload import reset_loaders
 from django.utils import timezone, translation
 
+from buquet.client import hints
 from buquet.client.queue import Queue
 from buquet.client.registry import Registry
 from buquet.client.schedule_sync import OwnerAndSchedules
@@ -136,7 +137,7 @@ class SiteWorker(Worker):
         self._outbox_backlog = backlog = Backlog(self.queue, ends_at=ends_at)
         if burst:
             backlog.relay()
-        with backlog.relaying():
+        with backlog.relaying(), hints.using_program(hints.DJANGO_PROGRAM):
             return super()._run_until(ends_at, burst=burst)
 
     def drain(self, **options: Any) -> RunReport:

@@ -9,6 +9,7 @@ from functools import partial
 
 from attrs import evolve
 
+from buquet.client import hints
 from buquet.client.queue import Queue
 from buquet.clock import Clock, Event
 from buquet.concurrency.hosts import GREEN_LIBRARY_AT_IMPORT, green_library
@@ -266,7 +267,8 @@ class Run:
         if self._settings.sweep_interval is None and not self._burst:
             logger.warning(
                 "This worker does not sweep, so schedules stop in a few minutes unless another "
-                "process does. Set sweep_interval, or run `buquet sweeper`."
+                "process does. Set sweep_interval, or run `%s sweeper`.",
+                hints.program(),
             )
         try:
             self._queue.schedules.plan()

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import os
+import shlex
 import sys
 from argparse import ArgumentTypeError
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from pathlib import PurePath
 from typing import Any
 
 import typer
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
+from buquet.client import hints
 from buquet.client.queue import Queue
 from buquet.contrib.django.loading import has_run_checks, load_site
 from buquet.contrib.django.outbox import table
@@ -21,6 +24,7 @@ from buquet.contrib.django.site import get_queue
 from buquet.contrib.django.worker import make_worker
 from buquet.core.records import DEFAULT_QUEUE
 from buquet.errors import BuquetError, ConfigurationError
+from buquet.process.library_logs import hide_botocore_info
 from buquet.store.location import SITE_URL_VARIABLE
 from buquet.store.names import full_url_of
 from buquet.worker import Worker
@@ -30,6 +34,14 @@ WORKER_IMPORT_PATH = "buquet.contrib.django.worker:worker"
 
 class QueueCommand(BaseCommand):  # type: ignore[misc]  # Django has no types
     """A command for a queue of this site."""
+
+    _program = hints.DJANGO_PROGRAM
+
+    def run_from_argv(self, argv: Sequence[str]) -> None:
+        """Run the command from the command line, where it has the process to itself."""
+        hide_botocore_info()
+        self._program = f"{_as_typed(argv[0])} buquet"
+        super().run_from_argv(argv)
 
     def add_arguments(self, parser: CommandParser) -> None:
         """Add `--backend`."""
@@ -43,8 +55,10 @@ class QueueCommand(BaseCommand):  # type: ignore[misc]  # Django has no types
     def execute(self, *args: Any, **options: Any) -> Any:
         """Run the command. Raise buquet's errors as `CommandError`, which Django prints briefly."""
         self._is_quiet = options.get("verbosity") == 0
+        program = " ".join([self._program, *_options_that_select_the_queue(options)])
         try:
-            return super().execute(*args, **options)
+            with hints.using_program(program):
+                return super().execute(*args, **options)
         except BuquetError as error:
             raise CommandError(str(error)) from error
 
@@ -62,6 +76,23 @@ class QueueCommand(BaseCommand):  # type: ignore[misc]  # Django has no types
         """Write each count on its own line, with its name."""
         for name, number in counts.items():
             self.say(f"{name}: {number}")
+
+
+def _as_typed(script: str) -> str:
+    """Return the command that starts Django, given the path of its script."""
+    path = PurePath(script)
+    if path.name == "__main__.py":
+        return f"python -m {path.parent.name}"
+    return f"python {shlex.quote(script)}" if path.suffix == ".py" else path.name
+
+
+def _options_that_select_the_queue(options: Mapping[str, Any]) -> list[str]:
+    defaults = {"settings": None, "pythonpath": None, "backend": DEFAULT_ALIAS}
+    return [
+        f"--{name} {shlex.quote(str(options[name]))}"
+        for name, default in defaults.items()
+        if options.get(name, default) != default
+    ]
 
 
 def set_worker_environment(given: Mapping[str, Any]) -> None:
