@@ -111,6 +111,8 @@ class Cloud:
         self.profile = PROFILES[profile]
         self.fault = lambda request: None
         """Tells whether the server `refuses` a request or `hangs`. Either way it has no effect."""
+        self.delay = lambda request: 0
+        """Tells how many seconds a busy server adds to a request."""
         self._bucket = fleet.bucket
         self._calls = fleet.calls
         self._chance = random.Random(f"network {seed}")
@@ -264,7 +266,7 @@ class Client:
         """Send a request, and return its response and that response's date."""
         engine = self._cloud.engine
         timeout_at = engine.time + self._timeout
-        one_way = self._cloud.draw_seconds(request) / 2
+        one_way = (self._cloud.draw_seconds(request) + self._cloud.delay(request)) / 2
         responses = []
         self._cloud.send(request, one_way, responses.append)
         self._clock.sleep(min(one_way, self._timeout))

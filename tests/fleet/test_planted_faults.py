@@ -18,8 +18,10 @@ from tests.fleet import (
     test_finding,
     test_missing_rings,
     test_order,
+    test_overload,
     test_shared_limits,
     test_slow_writes,
+    test_store_capacity,
     test_store_outages,
     test_tenants,
     test_urgent,
@@ -40,10 +42,13 @@ LANE = "worker.scheduler.backlog.lanes.Lane"
 RULES = "worker.scheduler.limits.rules.Rules"
 RINGS = "worker.scheduler.finding.rings"
 ORDER = "worker.scheduler.choosing.order"
+CONGESTION = "worker.scheduler.congestion.Congestion"
 READS = "worker.scheduler.choosing.reads.Reads"
 RESERVATIONS = "worker.scheduler.choosing.reservations.Reservations"
 
 # The fixtures of the tests below.
+app = test_store_capacity.app
+slow_fleet = test_overload.slow_fleet
 kept_as_placed = test_backlog_work.kept_as_placed
 limited = test_shared_limits.limited
 limited_in_a_small_table = test_waiting.limited
@@ -104,6 +109,37 @@ def noticed(name, target, replacement, test, **case):
 
 
 FAULTS = [
+    noticed(
+        "tasks that are about to expire go first",
+        f"{TABLE}.demote",
+        skip,
+        test_overload.test_ttl_keeps_throughput,
+    ),
+    noticed(
+        "a batch stays demoted for the whole overload",
+        "worker.scheduler.scheduler.MAX_DEMOTION_SECONDS",
+        math.inf,
+        test_overload.test_task_without_a_deadline_runs_although_its_batch_was_demoted,
+        sweep_interval=None,
+    ),
+    noticed(
+        "expiry does not make way on an overloaded store",
+        f"{CONGESTION}.note_claim",
+        skip,
+        test_store_capacity.test_tasks_start_again_within_a_minute_of_a_spike,
+    ),
+    noticed(
+        "expiry stays slow after the store has recovered",
+        f"{CONGESTION}._adjust_window",
+        skip,
+        test_store_capacity.test_expiry_is_prompt_again_when_the_store_has_recovered,
+    ),
+    noticed(
+        "a busy CPU is taken for a slow store",
+        "worker.claim.latency._measure_cpu_wait",
+        returns(0),
+        test_store_capacity.test_cpu_bound_handlers_neither_limit_expiry_nor_cause_a_warning,
+    ),
     noticed(
         "all workers poll in the same turn",
         f"{ROSTER}.FleetPosition.next_turn_to_poll",

@@ -14,6 +14,7 @@ from buquet.ledger.reader import SINGLE_BATCH_ERRORS, Loaded
 from buquet.store import COMMIT_TIME_LIMIT
 from buquet.worker.claim.chooser import TaskChooser
 from buquet.worker.claim.claimed_batch import ClaimContext, ClaimedBatch
+from buquet.worker.claim.latency import report_latency
 from buquet.worker.claim.requeue import DAMAGED_REREAD_SECONDS, offer, postpone, requeue
 from buquet.worker.claim.write import Write, with_outcomes, write_group
 from buquet.worker.messages import REREAD_PAUSE_SECONDS, Candidate, LimitRequest
@@ -31,6 +32,8 @@ def read_and_claim(context: ClaimContext, first: Candidate) -> None:
     On SQLite, similar one-task batches are read and claimed along with it.
     """
     dispatcher = context.dispatcher
+    clock = context.ledger.store.clock
+    begun_at = clock.monotonic()
     candidates = [first]
     won: Sequence[Candidate] = ()
     try:
@@ -39,9 +42,15 @@ def read_and_claim(context: ClaimContext, first: Candidate) -> None:
             is_alone = not scheduler.has_peers()
         won = _claim_tasks(context, _read_claimable_batches(context, candidates, is_alone=is_alone))
     finally:
+        seconds = clock.monotonic() - begun_at
         with dispatcher.scheduling() as scheduler:
+            if won:
+                scheduler.claim_margin.note_claim(seconds)
+            else:
+                scheduler.claim_margin.note_wasted_read(first, seconds)
             if scheduler.reads.end(candidates, won):
                 dispatcher.timer.wake()
+    report_latency(context, seconds, has_won=bool(won))
 
 
 def _read_claimable_batches(

@@ -78,8 +78,29 @@ class Expiry:
         threads = (
             LOCAL_STORE_EXPIRY_THREADS if store.shares_commits else REMOTE_STORE_EXPIRY_THREADS
         )
-        list(act_on_each(self._expire_entry, late, name="expiry", threads=threads))
-        self._start_deletes()  # so that the next worker in line need not read them
+        expire = partial(self._expire_in_window, len(late))
+        results = act_on_each(expire, late, name="expiry", threads=threads)
+        durations = [seconds for seconds in results if seconds is not None]
+        with self._dispatcher.scheduling() as scheduler:
+            scheduler.congestion.note_expiries(durations)
+            is_limited = scheduler.congestion.window() is not None
+        if not is_limited:  # otherwise there would be a delete for every few batches
+            self._start_deletes()  # so that the next worker in line need not read them
+
+    def _expire_in_window(self, batch_count: int, listed: ListedEntry) -> float | None:
+        """Expire the late tasks of an entry, and return how many seconds that took.
+
+        If the store no longer has room for `batch_count` batches, leave the entry for later.
+        Hundreds of batches could otherwise keep a small server busy for a minute.
+        """
+        with self._dispatcher.scheduling() as scheduler:
+            window = scheduler.congestion.window()
+        if window is not None and window < batch_count:
+            return None
+        clock = self._ledger.store.clock
+        begun_at = clock.monotonic()
+        self._expire_entry(listed)
+        return clock.monotonic() - begun_at
 
     def _read_fleet(self) -> None:
         """Read all workers' records, unless the cached ones are recent.

@@ -185,6 +185,9 @@ class Pool:
             self._reach_max_tasks()
         claim.on_new_progress = self._heartbeat.wake
         claim.is_worker_stopping = self._is_stopping
+        if claim.task.expires_at and claim.task.is_expired_at(self._ledger.latest()):
+            with self._dispatcher.scheduling() as scheduler:
+                scheduler.claim_margin.note_miss()
         is_one_too_many = max_tasks is not None and number > max_tasks
         outcome = released(claim) if is_one_too_many else self._runner.run(claim)
         if outcome is None:

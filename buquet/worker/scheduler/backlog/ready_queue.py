@@ -2,7 +2,8 @@
 
 By age alone, a task with a short time to live would expire behind a backlog. By deadline alone, a
 task with a day to spare would pass all that have none. So a deadline counts only once the expected
-wait puts it at risk.
+wait puts it at risk. A task that would expire while it is being claimed is demoted: it goes last
+within its priority.
 
 If all workers kept the same order, they would race for the same batch. So each prefers its own
 share, and goes through the shares of others in an order of its own.
@@ -22,7 +23,14 @@ from attrs import define, field
 from buquet.worker.messages import Candidate
 from buquet.worker.scheduler.backlog.lanes import LATE, LaneKey
 from buquet.worker.scheduler.backlog.round_robin import RoundRobin
-from buquet.worker.scheduler.backlog.tiers import CONTENDED, OTHERS, OVERTAKEN, OWN, HeapItem
+from buquet.worker.scheduler.backlog.tiers import (
+    CONTENDED,
+    DEMOTED,
+    OTHERS,
+    OVERTAKEN,
+    OWN,
+    HeapItem,
+)
 from buquet.worker.scheduler.limits.rules import DEADLINE_RISK_MARGIN_SECONDS, OccupiedSeconds
 from buquet.worker.scheduler.roster import Roster
 
@@ -37,6 +45,12 @@ class Choice(NamedTuple):
     """Whether its tasks count toward the threads that old tasks keep."""
     is_front_of_share: bool = False
     """Whether it is the oldest batch, and in this worker's share."""
+
+
+class _Deadline(NamedTuple):
+    at: float
+    item: HeapItem
+    lane: LaneKey
 
 
 _Heaps = dict[LaneKey, list[HeapItem]]
@@ -57,6 +71,8 @@ class ReadyQueue:
     _push_ids: dict[str, int] = field(factory=dict)  # a heap item with another push_id is outdated
     _heaps_by_age: _Heaps = field(factory=dict)
     _heaps_at_risk: _Heaps = field(factory=dict)
+    _demoted_heaps: _Heaps = field(factory=dict)
+    _deadlines_at_risk: list[_Deadline] = field(factory=list)  # one heap for all lanes
     _latest_deadline_at_risk: dict[int, float] = field(factory=dict)  # by priority
     _earliest_safe_deadline: dict[int, float] = field(factory=dict)  # by priority
     # The expected seconds until all assessed tasks have a thread, and have passed each limit.
@@ -72,9 +88,7 @@ class ReadyQueue:
 
     def first(self, may_start: MayStart) -> Candidate | None:
         """Return the first candidate in order for which `may_start` is true."""
-        oldest_item = _first_startable(self._heaps_by_age, may_start)
-        if self._round_robin.heaps:
-            oldest_item = self._round_robin.first(may_start, oldest_item)
+        oldest_item = self._oldest(may_start)
         if oldest_item is None:
             return None
         oldest_batch = oldest_item.candidate
@@ -84,6 +98,16 @@ class ReadyQueue:
         if urgent_batch is None or urgent_batch is oldest_batch:
             return oldest_batch
         return urgent_batch if self._may_jump(urgent_batch, oldest_batch) else oldest_batch
+
+    def _oldest(self, may_start: MayStart) -> HeapItem | None:
+        """Return the item that goes first, unless a batch at risk passes it."""
+        item = _first_startable(self._heaps_by_age, may_start)
+        if self._round_robin.heaps:
+            item = self._round_robin.first(may_start, item)
+        if not self._demoted_heaps:
+            return item
+        demoted_item = _first_startable(self._demoted_heaps, may_start)
+        return min(filter(None, (item, demoted_item)), default=None)
 
     def first_at_risk(self, priority: int, may_start: MayStart) -> Candidate | None:
         """Return the first candidate at risk that may start, if it has this priority."""
@@ -99,6 +123,7 @@ class ReadyQueue:
     def heads(self) -> list[Candidate]:
         """Return the oldest candidate of each lane."""
         heads = [heap[0].candidate for lane, heap in self._heaps_by_age.items() if lane is not LATE]
+        heads += (heap[0].candidate for heap in self._demoted_heaps.values())
         return heads + self._round_robin.heads() if self._round_robin.heaps else heads
 
     def clear(self) -> None:
@@ -106,6 +131,8 @@ class ReadyQueue:
         self._push_ids = {}
         self._heaps_by_age = {}
         self._heaps_at_risk = {}
+        self._demoted_heaps = {}
+        self._deadlines_at_risk = []
         self._round_robin.clear()
 
     def remove_reorderable(self, now: float) -> None:
@@ -211,8 +238,7 @@ class ReadyQueue:
         """Add a candidate to the heaps of its lane."""
         entry = candidate.entry
         tier = self._ownership_tier(candidate, now)
-        self._last_push_id += 1
-        push_id = self._push_ids[entry.key] = self._last_push_id
+        push_id = self._new_push_id(entry.key)
         age = candidate.due
         deadline = candidate.deadline
         if tier != OWN:
@@ -233,6 +259,33 @@ class ReadyQueue:
             heappush(self._heaps_by_age.setdefault(lane, []), item)
         if self._is_at_risk(candidate, now):
             heappush(self._heaps_at_risk.setdefault(lane, []), item._replace(rank=deadline))
+            heappush(self._deadlines_at_risk, _Deadline(candidate.deadline, item, lane))
+
+    def _new_push_id(self, key: str) -> int:
+        self._last_push_id += 1
+        self._push_ids[key] = self._last_push_id
+        return self._last_push_id
+
+    def demote(self, since: float, until: float, now: float) -> list[Candidate]:
+        """Put the candidates with deadlines in a range last within their priorities.
+
+        They stay in their lanes, so priorities and limits apply as before. The latest deadline
+        goes first among them, because it has the best chance. Returns the demoted candidates.
+        """
+        candidates = []
+        while self._deadlines_at_risk and self._deadlines_at_risk[0].at < until:
+            deadline, item, lane = heappop(self._deadlines_at_risk)
+            if deadline < since or self._is_outdated(item):
+                continue
+            candidate = item.candidate
+            self.remove(candidate, lane)
+            push_id = self._new_push_id(candidate.entry.key)
+            item = item._replace(rank=DEMOTED + item.rank, age=-deadline, push_id=push_id)
+            heappush(self._demoted_heaps.setdefault(lane, []), item)
+            if deadline <= now:
+                heappush(self._heaps_by_age.setdefault(LATE, []), item)
+            candidates.append(candidate)
+        return candidates
 
     def _ownership_tier(self, candidate: Candidate, now: float) -> int:
         entry = candidate.entry
@@ -253,6 +306,7 @@ class ReadyQueue:
         for heaps, lane_key in (
             (self._heaps_by_age, lane),
             (self._heaps_at_risk, lane),
+            (self._demoted_heaps, lane),
             (self._heaps_by_age, LATE),
         ):
             heap = heaps.get(lane_key)
@@ -266,9 +320,7 @@ class ReadyQueue:
 
     def compare_with_oldest(self, candidate: Candidate, may_start: MayStart, now: float) -> Choice:
         """Return how the candidate that goes next compares with the oldest."""
-        oldest_item = _first_startable(self._heaps_by_age, may_start)
-        if self._round_robin.heaps:
-            oldest_item = self._round_robin.first(may_start, oldest_item)
+        oldest_item = self._oldest(may_start)
         if oldest_item is None:
             return Choice(candidate)
         if oldest_item.candidate is candidate:

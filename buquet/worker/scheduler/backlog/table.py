@@ -187,6 +187,14 @@ class Table:
         if lane := self.lanes.get(row.lane):
             lane.count_read(row.candidate.tenant)
 
+    def demote(self, since: float, until: float, now: float) -> None:
+        """Put the candidates with deadlines in a range last within their priorities."""
+        for candidate in self._queue.demote(since, until, now):
+            lane = self.lanes.get(self.rows[candidate.entry.key].lane)
+            # Most are never read, so a lane that counted only reads would be refilled too late.
+            if lane and lane.cuts:
+                lane.count_read(candidate.tenant)
+
     def is_late(self, key: str) -> bool:
         """Return whether a candidate is kept only to expire its tasks."""
         return self.rows[key].lane is LATE

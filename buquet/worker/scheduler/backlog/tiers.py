@@ -15,6 +15,9 @@ worker's share. OTHERS: peers' shares. CONTENDED: a peer has recently claimed in
 Without OVERTAKEN, the share of a stuck peer would wait until this worker's share is done. Without
 CONTENDED, more workers would write the same batch, and make each other's writes fail."""
 
+DEMOTED = CONTENDED + 1
+"""Added to the tier of a batch whose tasks would probably expire while they are being claimed."""
+
 
 class HeapItem(NamedTuple):
     """A queued candidate, after the fields by which it sorts."""

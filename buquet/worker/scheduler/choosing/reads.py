@@ -15,9 +15,11 @@ from buquet.worker.scheduler.backlog.lanes import WAITING
 from buquet.worker.scheduler.backlog.ready_queue import ReadyQueue
 from buquet.worker.scheduler.backlog.round_robin import RoundRobin
 from buquet.worker.scheduler.backlog.table import Table
+from buquet.worker.scheduler.choosing.claim_margin import ClaimMargin
 from buquet.worker.scheduler.choosing.limit_requests import LimitRequests
 from buquet.worker.scheduler.choosing.old_task_quota import OldTaskQuota
 from buquet.worker.scheduler.choosing.order import Order
+from buquet.worker.scheduler.congestion import Congestion
 from buquet.worker.scheduler.finding.pace import Pace
 from buquet.worker.scheduler.finding.scans import Scans
 from buquet.worker.scheduler.limits.rules import Rules
@@ -43,10 +45,15 @@ class Reads:
     _roster: Roster
     _scans: Scans
     _pace: Pace
+    _congestion: Congestion
+    _claim_margin: ClaimMargin
     _poll_max: float
     _is_remote: bool
+    _sweeps: bool
     _expected_tasks: int = 0
     """The tasks for other threads, in the batches that are being read."""
+    _reads_in_flight: int = 0
+    """How many batches are being read, or are being claimed after a read."""
 
     def next_batch(self) -> Candidate | None:
         """Return the next batch for a free thread to read; None if no more tasks are needed."""
@@ -58,6 +65,8 @@ class Reads:
         if needs_free_thread and self._load.has_tasks_to_start:
             return None
         may_be_taken = batch.is_unread and not (batch.limit or self._roster.owns(batch.entry))
+        if self._is_store_too_busy_for(batch, may_be_taken=may_be_taken):
+            return None
         if may_be_taken and len(self._load.batches_being_read) >= max(self._load.threads // 2, 2):
             return None  # the claim hints that those reads bring may spare this one
         # Threads that read beside each other on a local disk only wait for Python's lock.
@@ -65,12 +74,23 @@ class Reads:
         prefetch_count = self._rules.prefetch_count(batch.kind) if reads_ahead else 0
         return batch if self._load.free_threads + prefetch_count > self._expected_tasks else None
 
+    def _is_store_too_busy_for(self, batch: Candidate, *, may_be_taken: bool) -> bool:
+        """Return whether a read must wait, since it may start no task and the store is slow."""
+        window = self._congestion.window()
+        if window is None or not self._congestion.is_overloaded:
+            return False
+        if self._sweeps and self._table.is_late(batch.entry.key):
+            return True  # the expiry thread already uses all the room that there is
+        may_be_late = batch.deadline <= self._load.now + self._claim_margin.seconds
+        return (may_be_taken or may_be_late) and self._reads_in_flight >= window
+
     def begin(self, candidate: Candidate) -> None:
         """Record that a thread is reading the batch that `next_batch` returned."""
         key = candidate.entry.key
         self._count_choice(candidate)  # first, since it compares the batch within the ready queue
         self._table.begin_read(key)
         self._load.begin_read(candidate)
+        self._reads_in_flight += 1
         self._expected_tasks += candidate.tasks - 1  # the reader runs one
         if candidate.tenant:  # or all free threads would read the batches of one tenant
             self._round_robin.count_claims(candidate.tenant, candidate.kind, 1)
@@ -132,6 +152,7 @@ class Reads:
         """
         tasks_for_other_threads = sum(each.tasks for each in candidates) - 1  # the reader runs one
         self._expected_tasks -= tasks_for_other_threads
+        self._reads_in_flight -= len(candidates)
         for candidate in candidates:
             key = candidate.entry.key
             if self._load.batches_being_read.get(key) is candidate:

@@ -18,6 +18,7 @@ from attrs import define, field
 from buquet.ledger.reader import ListedEntry
 from buquet.store import Listed
 from buquet.worker.messages import PageRequest
+from buquet.worker.scheduler.congestion import Congestion
 from buquet.worker.scheduler.roster import Roster
 
 MAX_TRACKED_ENTRIES = 2000
@@ -50,6 +51,7 @@ class Deadlines:
     """The entries with a deadline, whether or not this worker could run their tasks."""
 
     _roster: Roster
+    _congestion: Congestion
     _poll_max: float
     next_expiry_at: float = math.inf
     """The earliest time at which a batch may have tasks to expire."""
@@ -87,12 +89,18 @@ class Deadlines:
 
         Each is returned again later, unless `set_next_deadline` is called for it.
         """
+        if pause := self._congestion.expiry_pause:
+            self.next_expiry_at = now + pause
         if now < self.next_expiry_at:
             return []
         late_entries = [each for each in self._entries.values() if each.deadline <= now]
         read_times = {each: self._read_at(each) for each in late_entries}
         entries_in_turn = (each for each in late_entries if read_times[each] <= now)
-        taken_entries = nsmallest(MAX_LATE_BATCHES, entries_in_turn, key=read_times.__getitem__)
+        if window := self._congestion.window():
+            # All workers are behind, so by time alone they would race for the same batches.
+            taken_entries = nsmallest(window, entries_in_turn, key=self._rank_and_deadline)
+        else:
+            taken_entries = nsmallest(MAX_LATE_BATCHES, entries_in_turn, key=read_times.__getitem__)
         retry_at = now + self._poll_max
         for entry in taken_entries:
             entry.deadline = read_times[entry] = retry_at
@@ -107,6 +115,9 @@ class Deadlines:
         if entry := self._entries.get(key):
             entry.deadline = deadline
             self.next_expiry_at = min(self.next_expiry_at, deadline)
+
+    def _rank_and_deadline(self, tracked_entry: _TrackedEntry) -> tuple[int, float]:
+        return self._roster.expiry_rank(tracked_entry.listed.entry), tracked_entry.deadline
 
     def _read_at(self, tracked_entry: _TrackedEntry) -> float:
         place = self._roster.expiry_rank(tracked_entry.listed.entry)

@@ -1,0 +1,51 @@
+"""Reports the latency of claims to the scheduler, and warns if the store is overloaded."""
+
+from __future__ import annotations
+
+import logging
+
+from buquet.clock import Clock
+from buquet.worker.claim.claimed_batch import ClaimContext
+
+logger = logging.getLogger("buquet.worker.claim.claims")  # users filter their logs by this name
+
+PROBE_COUNT = 3
+PROBE_SECONDS = 0.001
+
+MAX_CPU_WAITS_PER_CLAIM = 200
+"""A generous estimate of how often a thread needs the GIL and a core back during one claim."""
+
+
+def report_latency(context: ClaimContext, seconds: float, *, has_won: bool) -> None:
+    """Tell the scheduler how long a claim took, if that says something about the store's load."""
+    store = context.ledger.store
+    if store.shares_commits or getattr(store.clock, "is_fake", False):
+        return
+    with context.dispatcher.scheduling() as scheduler:
+        if seconds <= scheduler.congestion.slow_seconds():
+            if has_won:  # a read that won nothing may not have made any request
+                scheduler.congestion.note_claim(seconds)
+            return
+    if _measure_cpu_wait(store.clock) * MAX_CPU_WAITS_PER_CLAIM > seconds:
+        return
+    with context.dispatcher.scheduling() as scheduler:
+        scheduler.congestion.note_claim(seconds)
+        latency = scheduler.congestion.take_warning()
+    if latency:
+        logger.warning(
+            "The store is slow: claiming a task takes %.1f s. If it is overloaded, more workers "
+            "may not help; submit fewer tasks, batch them with submit_many, or raise the store's "
+            "request limit. Until it recovers, late tasks take longer to be marked as expired.",
+            latency,
+        )
+
+
+def _measure_cpu_wait(clock: Clock) -> float:
+    """Return how long this thread has to wait before it can run again after a blocking call.
+
+    CPU-bound handlers make claims slow too. Holding back expiry would not help with that.
+    """
+    begun_at = clock.monotonic()
+    for _ in range(PROBE_COUNT):
+        clock.sleep(PROBE_SECONDS)
+    return (clock.monotonic() - begun_at) / PROBE_COUNT - PROBE_SECONDS

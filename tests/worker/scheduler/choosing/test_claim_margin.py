@@ -1,0 +1,68 @@
+"""After a missed deadline, tasks that are about to expire go last within their priority."""
+
+import pytest
+
+from tests.worker.scheduler.driver import Driver
+
+
+def driver_after_miss(*entries, seconds_later=0):
+    """Return a driver whose claims take 2.5 s, and that has missed one deadline."""
+    driver = Driver()
+    for options in entries:
+        driver.submit(**options)
+    driver.scan()
+    driver.scheduler.claim_margin.note_claim(2.5)
+    driver.scheduler.claim_margin.note_miss()
+    driver.at(seconds_later)
+    return driver
+
+
+def test_slow_claims_alone_do_not_change_the_order():
+    driver = Driver()
+    driver.submit(ttl=1)
+    driver.submit(ttl=8)
+    driver.scan()
+
+    driver.scheduler.claim_margin.note_claim(2.5)
+    driver.at(0)
+
+    assert driver.order() == [0, 1]
+
+
+def test_tasks_within_the_margin_go_last_with_the_latest_deadline_first():
+    driver = driver_after_miss({"ttl": 1}, {"ttl": 2}, {"ttl": 3}, {})
+
+    assert driver.order() == [2, 3, 1, 0]
+
+
+def test_demoted_task_goes_before_lower_priorities():
+    driver = driver_after_miss({"ttl": 8}, {"ttl": 1, "priority": 1}, {"priority": 1})
+
+    assert driver.order() == [2, 1, 0]
+
+
+def test_demoted_task_waits_for_its_limit():
+    driver = driver_after_miss({"kind": "single", "ttl": 1})
+
+    driver.claim("single")
+    assert driver.order() == []
+
+    driver.finish()
+    assert driver.order() == [0]
+
+
+@pytest.mark.parametrize(("seconds", "margin"), [(0, 2.5), (10, 2), (60, 0), (-60, 0)])
+def test_margin_shrinks_over_time(seconds, margin):
+    assert driver_after_miss(seconds_later=seconds).scheduler.claim_margin.seconds == margin
+
+
+def test_fast_claims_undo_the_margin_of_a_stall():
+    margin = Driver().scheduler.claim_margin
+    for _ in range(8):
+        margin.note_claim(15)
+        margin.note_miss()
+
+    for _ in range(20):
+        margin.note_claim(0.05)
+
+    assert margin.seconds < 3
