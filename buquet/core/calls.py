@@ -48,6 +48,16 @@ def kind_of(task_type: str, function: str) -> str:
     return f"{task_type} {function}" if function else task_type
 
 
+def type_of_kind(kind: str) -> str:
+    """Return the task type of a kind, without any Django function."""
+    return kind.partition(" ")[0]
+
+
+def is_django_function(kind: str) -> bool:
+    """Return whether a kind names a Django function, rather than a whole task type."""
+    return " " in kind
+
+
 def is_django_call(task_type: object, input: object) -> bool:
     """Return whether a task type and input have the form that `django.tasks` submits."""
     has_form = isinstance(input, dict) and input.keys() == {"task", "backend", "args", "kwargs"}

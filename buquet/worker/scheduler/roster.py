@@ -19,6 +19,9 @@ from attrs import define, field, frozen
 from buquet.core.keys import Entry
 from buquet.core.records import WorkerRecord
 
+ANY_TYPE = ""
+"""Stands in for a task type where a decision concerns no particular type."""
+
 FLEET_POLL_INTERVAL_SECONDS = 0.5
 """While there is work, workers take turns to poll, so that one of them polls this often. If each
 polled this often, the price of a task would grow with the fleet."""
@@ -184,7 +187,7 @@ class Roster:
         """Choose this worker's watches, given its record as its peers see it."""
         other_records = self.records.values()
         watches: set[int] = set()
-        for task_type in own_record.task_types or [""]:
+        for task_type in own_record.task_types or [ANY_TYPE]:
             watches.update(_watches(own_record, task_type, other_records))
         self._watches = watches
 
@@ -214,7 +217,7 @@ class Roster:
     def fleet_position(self, task_type: str) -> FleetPosition:
         """Return this worker's position among the workers that serve a task type.
 
-        For a type that it does not serve, use the served type that has the fewest workers.
+        For `ANY_TYPE`, or a type that it doesn't serve, use its type with the fewest workers.
         """
         return self._position_by_type.get(task_type) or min(
             self._position_by_type.values(), default=_ALONE

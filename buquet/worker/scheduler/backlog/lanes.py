@@ -17,6 +17,12 @@ from buquet.worker.messages import Candidate
 
 ALL_TENANTS = "*"
 
+NO_TENANT = ""
+"""The tenant of all tasks without `fair`."""
+
+NO_TTL = 0
+"""The `ttl_class` of tasks without a deadline."""
+
 
 class LaneKey(NamedTuple):
     """Identifies a lane by what its candidates have in common.
@@ -25,12 +31,21 @@ class LaneKey(NamedTuple):
     """
 
     priority: float
-    ttl_class: int = 0
+    ttl_class: int = NO_TTL
     kind: str = ""
     """The kind of the lane's tasks, if that kind has a shared or per-process limit; else empty."""
     limit: str = ""
     """The key of the tasks' shared limit, if the worker is using it or asking for it; else
     empty."""
+
+    @property
+    def is_restricted(self) -> bool:
+        """Whether a free thread isn't enough to start the tasks: they have a limit, or are late."""
+        return bool(self.kind)
+
+    def without_limit_key(self) -> LaneKey:
+        """Return the lane that is shared by all limit keys that the worker isn't using."""
+        return self._replace(limit="")
 
 
 LATE = LaneKey(-math.inf, kind="(late)")
@@ -130,4 +145,6 @@ class Lane:
 def ttl_class(candidate: Candidate) -> int:
     """Return a number that groups candidates whose times to live differ by under a fifth."""
     entry = candidate.entry
-    return 0 if entry.expires is None else int(4 * math.log2(max(entry.expires - entry.due, 4)))
+    if entry.expires is None:
+        return NO_TTL
+    return int(4 * math.log2(max(entry.expires - entry.due, 4)))

@@ -21,7 +21,7 @@ from zlib import crc32
 from attrs import define, field
 
 from buquet.worker.messages import Candidate
-from buquet.worker.scheduler.backlog.lanes import LATE, LaneKey
+from buquet.worker.scheduler.backlog.lanes import LATE, NO_TENANT, LaneKey
 from buquet.worker.scheduler.backlog.round_robin import RoundRobin
 from buquet.worker.scheduler.backlog.tiers import (
     CONTENDED,
@@ -149,9 +149,9 @@ class ReadyQueue:
         safe_after = max([now + DEADLINE_RISK_MARGIN_SECONDS, *deadlines_at_risk])
         self.clear()
         for lane in heaps:
-            if lane.kind:
+            if lane.is_restricted:
                 continue
-            overtaken_until = reached_due_times.get((int(lane.priority), ""), 0)
+            overtaken_until = reached_due_times.get((int(lane.priority), NO_TENANT), 0)
             for item in heaps[lane]:
                 candidate = item.candidate
                 is_settled = candidate.deadline > safe_after and candidate.due >= overtaken_until

@@ -7,7 +7,7 @@ that has had the least thread time (start-time fair queuing). With equal turns, 
 one short mail for each slow task of an import.
 
 The tenants of a lane stand in heaps too, so that a choice among thousands looks at few. All tasks
-without `fair` are the tenant "", whose batches stay in the ready queue's own heaps.
+without `fair` belong to `NO_TENANT`, whose batches stay in the ready queue's own heaps.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from attrs import define, field
 
 from buquet.worker.jobs import MAX_RESULT_WRITE_DELAY_SECONDS
 from buquet.worker.messages import Candidate
-from buquet.worker.scheduler.backlog.lanes import LaneKey
+from buquet.worker.scheduler.backlog.lanes import NO_TENANT, LaneKey
 from buquet.worker.scheduler.backlog.tiers import HeapItem
 from buquet.worker.scheduler.roster import Roster
 
@@ -95,7 +95,7 @@ class RoundRobin:
     heaps: dict[str, dict[LaneKey, list[HeapItem]]] = field(factory=dict)
     """The queued batches, by tenant and lane."""
     _standings: defaultdict[str, _Standing] = field(
-        factory=lambda: defaultdict(_Standing, {"": _Standing(is_new=False)})
+        factory=lambda: defaultdict(_Standing, {NO_TENANT: _Standing(is_new=False)})
     )
     _lines: dict[_LineKey, list[_Place]] = field(factory=dict)
     """Heaps of places. In each lane, new tenants and those with a lone claim have a line of their

@@ -21,7 +21,7 @@ from zlib import crc32
 
 from attrs import define
 
-from buquet.core.keys import EntrySortKey
+from buquet.core.keys import EntrySortKey, position_after, position_before
 from buquet.worker.messages import BurstStatus, Candidate
 from buquet.worker.scheduler.backlog.lanes import (
     ALL_TENANTS,
@@ -153,7 +153,7 @@ class Table:
         lane = self.lanes.get(lane_key)
         is_key_in_use = self._rules.is_limit_key_in_use(candidate.limit)
         if not (is_key_in_use or (lane and lane.is_partial)):
-            lane_key = lane_key._replace(limit="")
+            lane_key = lane_key.without_limit_key()
         return TableRow(candidate, lane_key, not_before)
 
     def _with_tenant(self, candidate: Candidate) -> Candidate:
@@ -304,7 +304,8 @@ class Table:
     def arrange(self, now: float) -> None:
         """Put all due candidates in order, and work out when each lane must be listed again."""
         for row in tuple(self.rows.values()):
-            if row.lane.kind or row.candidate.deadline <= now:  # only these change lanes with time
+            # Only these rows change lanes as time passes.
+            if row.lane.is_restricted or row.candidate.deadline <= now:
                 self._reclassify_row(row, now)
         due_rows = self._trim(now)
         backlog = []
@@ -438,9 +439,9 @@ class Table:
         if any(lane_key.limit for lane_key in lane_keys):
             lane_keys += [key for key, lane in self.lanes.items() if key.limit and lane.cuts]
         lane_keys = list(dict.fromkeys(lane_keys))
-        end: EntrySortKey = (now, "z")
+        end = position_after(now)
         since = end
-        until: EntrySortKey = (0.0, "")
+        until = position_before(0.0)
         for lane_key in lane_keys:
             lane = self.lanes[lane_key]
             # Only peers change what is kept.

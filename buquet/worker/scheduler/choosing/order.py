@@ -114,8 +114,9 @@ class Order:
         verdict = self._rules.verdict(
             lane.kind, lane.limit, batches_being_read=self._load.batches_being_read.values()
         )
-        is_held_back = lane.kind and (verdict.reason or self._lets_other_kinds_go_first(lane))
-        return not (is_held_back or self._scans.is_refill_stuck(self._load.now))
+        if lane.is_restricted and (verdict.reason or self._lets_other_kinds_go_first(lane)):
+            return False
+        return not self._scans.is_refill_stuck(self._load.now)
 
     def next_wait_ends_at(self) -> float:
         """Return when lower priorities next stop waiting for a write."""

@@ -17,6 +17,7 @@ from attrs import define
 from buquet.core.model import Task
 from buquet.worker.jobs import Claim, must_run_alone
 from buquet.worker.messages import Candidate, Reservation
+from buquet.worker.scheduler.backlog.lanes import NO_TENANT
 from buquet.worker.scheduler.backlog.ready_queue import Choice, MayStart, ReadyQueue
 from buquet.worker.scheduler.backlog.round_robin import RoundRobin
 from buquet.worker.scheduler.backlog.table import Table
@@ -90,7 +91,7 @@ class Reservations:
         if limit:
             self._order.wait_for_rivals_being_read(limit, tasks[0].priority)
         row = self._table.rows.get(key)
-        tenant = row.candidate.tenant if row else ""
+        tenant = row.candidate.tenant if row else NO_TENANT
         request = _Request(key, tasks, limit, tenant, is_next, ending_claims, at or self._load.now)
         selection = self._select(request, is_old=is_old)
         return self._take_room(request, selection) if selection else Reservation()

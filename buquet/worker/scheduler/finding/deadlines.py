@@ -15,6 +15,7 @@ from heapq import nsmallest
 
 from attrs import define, field
 
+from buquet.core.keys import AFTER_ALL_KEYS
 from buquet.ledger.reader import ListedEntry
 from buquet.store import Listed
 from buquet.worker.messages import PageRequest
@@ -79,7 +80,7 @@ class Deadlines:
     def remove_unlisted(self, request: PageRequest, page: Sequence[Listed]) -> None:
         """Forget the entries that lie in the range of `page` but are missing from it."""
         if self._entries:
-            last_key = page[-1].key if len(page) >= request.limit else "~"
+            last_key = page[-1].key if len(page) >= request.limit else AFTER_ALL_KEYS
             for key in self._entries.keys() - {each.key for each in page}:
                 if request.after < key <= last_key:
                     del self._entries[key]

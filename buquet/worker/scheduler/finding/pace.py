@@ -15,7 +15,7 @@ from buquet.worker.messages import Candidate
 from buquet.worker.scheduler.finding.peeks import Peeks
 from buquet.worker.scheduler.finding.rings import Rings
 from buquet.worker.scheduler.finding.scans import Scans
-from buquet.worker.scheduler.roster import FleetPosition, Roster
+from buquet.worker.scheduler.roster import ANY_TYPE, FleetPosition, Roster
 from buquet.worker.settings import Settings
 
 REVISION_CHECK_SECONDS = 0.025
@@ -72,7 +72,7 @@ class Pace:
     ) -> None:
         self.claiming_poll_at = now
         """The start time of the last poll that led to a claim."""
-        self._claimed_type = ""
+        self._claimed_type = ANY_TYPE
         self._follows_up_until = 0.0
         self._poll_min = settings.poll_min.total_seconds() if settings.poll_min else None
         self._poll_max = settings.poll_max.total_seconds()
@@ -150,7 +150,7 @@ class Pace:
         rings = self._rings
         if not rings.is_readable:
             return PollTimes(poll_at, self._next_doorbell_read())
-        position = self._roster.fleet_position("")
+        position = self._roster.fleet_position(ANY_TYPE)
         turn = max(self._poll_max / DOORBELL_READS_PER_POLL, MIN_DOORBELL_PAUSE_SECONDS)
         period = max(turn * position.size, self._poll_min or 0)
         if period >= self._poll_max:  # the polls of a large fleet are frequent enough
@@ -191,7 +191,7 @@ class Pace:
 
     def _next_doorbell_read(self) -> float:
         rings = self._rings
-        position = self._roster.fleet_position("")
+        position = self._roster.fleet_position(ANY_TYPE)
         if not rings.is_readable:
             return rings.read_at + self._poll_max
         reads = (DOORBELL_READS_PER_POLL + position.size - 1) / position.size

@@ -66,7 +66,7 @@ class Peeks:
         self.begun_at = now
         self.request_count = 0
         self._listed_by_key = {}
-        self.next_page = self._page_after("", limit)
+        self.next_page = self._page_after(keys.BEFORE_ALL_KEYS, limit)
         return self.next_page
 
     def merge(self, page: Sequence[Listed], now: float) -> list[ListedEntry]:
@@ -94,7 +94,9 @@ class Peeks:
         self.next_page = request
 
     def _page_after(self, key: str, limit: int) -> PageRequest | None:
-        after = keys.next_list_after_key(key, (self._since, ""), (self._until, "z"))
+        since = keys.position_before(self._since)
+        until = keys.position_after(self._until)
+        after = keys.next_list_after_key(key, since, until)
         if after is None:
             return None
         return PageRequest(after, limit, due_between=(self._since, self._until))

@@ -62,6 +62,10 @@ class _Scan:
     key_count: int = 0
     tasks: Counter[LaneKey] = field(factory=Counter)
 
+    @property
+    def has_failed(self) -> bool:
+        return self.resume_at < math.inf
+
 
 @define(eq=False)
 class Scans:
@@ -104,13 +108,13 @@ class Scans:
     @property
     def is_listing(self) -> bool:
         """Whether a scan is under way that has not failed."""
-        return any(scan.resume_at == math.inf for scan in self._active.values())
+        return any(not scan.has_failed for scan in self._active.values())
 
     @property
     def is_in_first_scan(self) -> bool:
         """Whether the worker's first scan of the whole index is under way, with no poll since."""
         scan = self._active.get(ScanKind.LOOK_BACK)
-        return scan is not None and scan.begun_at == self.polled_at and scan.resume_at == math.inf
+        return scan is not None and scan.begun_at == self.polled_at and not scan.has_failed
 
     def due_at(self, kind: ScanKind) -> float:
         """Return when a background scan of this kind is next due."""
@@ -131,9 +135,7 @@ class Scans:
     def is_refill_stuck(self, now: float) -> bool:
         """Return whether a refill has failed, or is too slow to wait for."""
         scan = self._active.get(ScanKind.REFILL)
-        return scan is not None and (
-            scan.resume_at < math.inf or now > scan.begun_at + self._poll_max
-        )
+        return scan is not None and (scan.has_failed or now > scan.begun_at + self._poll_max)
 
     def next_page(self, kind: ScanKind) -> PageRequest | None:
         """Return the request for the next page of a scan; None at its end."""
@@ -150,10 +152,11 @@ class Scans:
         table = self._table
         watermark = (self._last_whole_scan_at // 60 - index.MAX_ENTRY_BACKDATE_MINUTES) * 60
         fronts = (each for lane in table.lanes.values() for each in (lane.first_position, lane.cut))
-        since = min([(watermark, ""), *filter(None, fronts)])
-        scan = self._active[kind] = _Scan(since, until=(now, "z"), begun_at=now, limit=PAGE)
+        since = min([keys.position_before(watermark), *filter(None, fronts)])
+        until = keys.position_after(now)
+        scan = self._active[kind] = _Scan(since, until, begun_at=now, limit=PAGE)
         if kind is ScanKind.LOOK_BACK:
-            scan.since = (0, "")
+            scan.since = keys.position_before(0)
             scan.unseen_keys = set(table.limits_of_cut_entries)
             self._look_back_at = now + FULL_SCAN_INTERVAL.total_seconds()
         elif kind is ScanKind.REFILL:
@@ -161,7 +164,7 @@ class Scans:
             scan.lanes = frozenset(lanes)
             scan.is_whole = False
         elif kind is ScanKind.POLL and self.has_long_backlog and not whole:
-            scan.since = (self._polled_until - POLL_OVERLAP_SECONDS, "")
+            scan.since = keys.position_before(self._polled_until - POLL_OVERLAP_SECONDS)
             scan.is_whole = False
         elif kind is ScanKind.POLL:
             scan.limit = self.first_page_keys
@@ -170,7 +173,7 @@ class Scans:
             self.poll_needed_at = math.inf
         entries = (row.candidate.entry for row in table.rows.values())
         scan.unseen_keys |= {each.key for each in entries if each.position >= scan.since}
-        scan.after = keys.next_list_after_key("", scan.since, scan.until)
+        scan.after = keys.next_list_after_key(keys.BEFORE_ALL_KEYS, scan.since, scan.until)
 
     def ensure_look_back_by(self, moment: float) -> None:
         """Make the next scan of the whole index (look-back) happen no later than `moment`."""
@@ -199,9 +202,8 @@ class Scans:
             entry = self._add_entry(scan, listed, polled_at, now) if is_wanted else None
             if entry:
                 listed_entries.append(ListedEntry(entry, listed.modified))
-        if (
-            len(page) >= scan.limit and page[-1].key < end_key
-        ):  # it may skip entries that are not due
+        is_page_full = len(page) >= scan.limit
+        if is_page_full and page[-1].key < end_key:  # the scan may skip entries that are not due
             self.ensure_poll_before(now)
         if scan.is_whole:  # a lower bound, until the scan ends
             self._whole_scan_size = max(self._whole_scan_size, scan.key_count)

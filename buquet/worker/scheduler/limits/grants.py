@@ -19,6 +19,7 @@ from typing import NamedTuple
 
 from attrs import define, evolve, field
 
+from buquet.core.calls import type_of_kind
 from buquet.core.slots import RATE_RESERVATION_SECONDS, LimitRecord
 from buquet.handlers.limit import Limit
 from buquet.worker.messages import (
@@ -128,8 +129,12 @@ class _Grant:
         return has_slot_to_confirm or (not uses_whole_limit and now >= self.ask_for_slots_at)
 
     @property
+    def is_queued_for_slot(self) -> bool:
+        return self.stored_slots == 0
+
+    @property
     def has_unused_slots_or_starts(self) -> bool:
-        has_slots = self.stored_slots == 0 or (self.stored_slots or 0) > self.used_slots
+        has_slots = self.is_queued_for_slot or (self.stored_slots or 0) > self.used_slots
         return has_slots or (bool(self.starts) and self.spacing > RATE_RESERVATION_SECONDS)
 
 
@@ -352,7 +357,7 @@ class Grants:
             holder_record = self._roster.records.get(holder)
             if holder_record is None:
                 self._roster.note_unknown_worker()
-            elif request.kind.partition(" ")[0] not in holder_record.task_types:
+            elif type_of_kind(request.kind) not in holder_record.task_types:
                 return self._write(grant, record, 0, now)
         return None
 

@@ -15,6 +15,7 @@ from collections import defaultdict
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
+from buquet.core.calls import type_of_kind
 from buquet.core.model import Task
 from buquet.handlers.handler import Handler
 from buquet.worker.jobs import MAX_RESULT_WRITE_DELAY_SECONDS, PREFETCHED_WORK_SECONDS, Claim
@@ -91,7 +92,7 @@ class Rules:
             return MayStartVerdict(WaitReason.DEPENDENCIES, is_long_wait=True)
         if self.paused_names and is_paused(kind, self.paused_names, self.handlers):
             return MayStartVerdict(WaitReason.PAUSED, is_long_wait=True)
-        if kind not in self.handlers and kind.partition(" ")[0] not in self.handlers:
+        if kind not in self.handlers and type_of_kind(kind) not in self.handlers:
             return MayStartVerdict(WaitReason.NO_HANDLER, is_long_wait=True)
         verdict = _UNLIMITED
         if limit:
@@ -135,7 +136,7 @@ class Rules:
         limits = self._local_limits
         if not limits:
             return None
-        return limits.get(kind) or limits.get(kind.partition(" ")[0])
+        return limits.get(kind) or limits.get(type_of_kind(kind))
 
     def rate_spacing(self, kind: str) -> float:
         """Return the seconds between two starts under a kind's slowest rate; 0 if it has none."""
