@@ -1,8 +1,8 @@
 """A worker's peers, which decide its turn to poll and its share of a backlog.
 
 Workers that each act as if they were alone pay for the same listings, and race for the same
-batches. They have no coordinator, so each derives its turns, watches and share from its rank among
-the records in the store.
+batches. They have no coordinator, so each uses its rank among the workers' records to decide when
+it polls, and which batches it prefers (its "share").
 
 The roster is only a hint. Conditional writes decide who gets a task, so a wrong roster costs
 requests, never a task.
@@ -34,13 +34,13 @@ FREQUENT_REFRESH_PERIOD_SECONDS = 10.0
 its peers start at about the same time."""
 
 IDLE_ROSTER_REFRESH_SECONDS = 300.0
-"""The pause between two reads of the roster otherwise. For so long, nobody may keep the watches of
-a worker that has left."""
+"""The pause between two reads of the roster while the worker is idle. When a worker leaves, it can
+take this long for another to take over its fallback polls."""
 
 WATCHES_PER_ROUND = 6
-"""A watch is a poll that no ring prompts. For each task type, one worker keeps one per `poll_max`.
-Every worker polls at least once in a round of this many. So a task without a ring is still found if
-the workers that keep the other watches have died."""
+"""A watch is a fallback poll, which finds tasks that the doorbell didn't announce. For each task
+type, the fleet makes one per `poll_max`. Every worker polls at least once in a round of this many,
+so such a task is still found if the other workers have died."""
 
 
 @frozen(order=True)
@@ -94,7 +94,7 @@ def _next_periodic_time(moment: float, period: float, phase: float) -> float:
 def _watches(
     own_record: WorkerRecord, task_type: str, other_records: Collection[WorkerRecord]
 ) -> Iterable[int]:
-    """Return the watches of a round that a worker keeps for a task type.
+    """Return which of a round's fallback polls (watches) a worker makes for a task type.
 
     Its workers take one each, by seniority, and the newest takes any that are left. So a worker
     that joins moves nobody's watch, and none is missed while the others don't know of it yet.
@@ -123,7 +123,7 @@ class Roster:
     """How many other workers serve each task type."""
     _position_among_all_workers: FleetPosition = field(factory=FleetPosition)
     _watches: Collection[int] = range(WATCHES_PER_ROUND)
-    """The watches of a round that this worker keeps, for any of its types."""
+    """Which of a round's fallback polls this worker makes, for any of its types."""
     read_at: float = 0.0
     _is_needed: bool = False
     """Whether the list of workers has been used since `read_at`, for reading a batch or tracking a
@@ -184,7 +184,7 @@ class Roster:
         return FleetPosition(len(other_ids) + 1, rank)
 
     def divide_watches(self, own_record: WorkerRecord) -> None:
-        """Choose this worker's watches, given its record as its peers see it."""
+        """Choose this worker's fallback polls, given its record as its peers see it."""
         other_records = self.records.values()
         watches: set[int] = set()
         for task_type in own_record.task_types or [ANY_TYPE]:

@@ -1,7 +1,10 @@
-"""Lanes: the groups of candidates of which a worker keeps only the front, and their cuts.
+"""Groups due batches into lanes, so that a worker can keep part of a long backlog in memory.
 
-One cut for all candidates would hide a new task that should go first behind an old backlog. So
-whatever decides the order, apart from age, has a lane or a cut of its own.
+The batches in a lane differ only in age, so the worker needs only the oldest. The index position at
+which a lane was truncated is called its cut. When the lane runs low, the worker lists the index
+again from that position, which is called a refill.
+
+If the backlog were truncated as a whole, a new task with a higher priority would be left out.
 """
 
 from __future__ import annotations
@@ -53,8 +56,8 @@ LATE = LaneKey(-math.inf, kind="(late)")
 
 WAITING = LaneKey(-math.inf, kind="(waiting)")
 """The lane of the batches whose shared limit will have no room for a while. They stay in the table,
-but not in the ready queue. In an ordinary lane, they would hide tasks that may start behind its
-cut."""
+but not in the ready queue. In an ordinary lane, they would take up the memory that is needed for
+tasks that can start."""
 
 
 @define
@@ -72,12 +75,13 @@ class Lane:
     reaches 0."""
     is_refilling: bool = False
     cuts: dict[str, EntrySortKey] = field(factory=dict)
-    """The cut of each tenant, since one import must not hide the others' later entries. If not even
-    each tenant's first entry fits, there is a cut for `ALL_TENANTS`."""
+    """Where each tenant's entries were truncated. With a single position, one tenant's backlog
+    would hide the newer entries of the others. `ALL_TENANTS` is used if there isn't even room for
+    one entry per tenant."""
     _refilled_tenants: Collection[str] = ()
-    """The tenants that were cut when the last refill began."""
+    """The tenants whose entries were truncated when the last refill began."""
     rows_per_tenant: int = 0
-    """How many rows a tenant was left with when the lane was last cut."""
+    """How many rows a tenant was left with when the lane was last truncated."""
     reads_by_tenant_until_refill: dict[str, int] = field(factory=dict)
 
     @property
@@ -86,7 +90,7 @@ class Lane:
         return min(self.cuts.values(), default=None)
 
     def hides(self, candidate: Candidate) -> bool:
-        """Return whether a candidate lies beyond a cut."""
+        """Return whether a candidate is in the part of the lane that isn't kept in memory."""
         cuts = (self.cuts.get(candidate.tenant), self.cuts.get(ALL_TENANTS))
         return any(cut and candidate.entry.position >= cut for cut in cuts)
 
@@ -97,7 +101,7 @@ class Lane:
             self.cuts = {ALL_TENANTS: min(self.cuts.values())}
 
     def begin_refill(self) -> None:
-        """Remove the cuts, so that a scan can add the entries beyond them."""
+        """Forget where the lane was truncated, so that a scan can add the missing entries."""
         self._refilled_tenants = tuple(self.cuts)
         self.cuts = {}
         self.refill_needed_at = math.inf
@@ -112,7 +116,7 @@ class Lane:
         return max(self.cuts.values()) if is_full else None
 
     def count_read(self, tenant: str) -> None:
-        """Bring the refill one read nearer. It is due once the lane or a cut tenant runs low."""
+        """Count a batch as used. The lane is listed again when it, or a tenant in it, runs low."""
         self.reads_until_refill -= 1
         if tenant in self.reads_by_tenant_until_refill:
             self.reads_by_tenant_until_refill[tenant] -= 1
@@ -130,10 +134,10 @@ class Lane:
         return 0 if self.reads_until_refill <= 0 else self.refill_needed_at
 
     def with_hidden_tasks(self, candidates: list[Candidate]) -> list[Candidate]:
-        """Return the candidates, with the tasks beyond the cuts added to one of them.
+        """Return the candidates, with the tasks that aren't in memory added to one of them.
 
         Without those tasks, a deadline behind a long backlog would seem safe. They go to the last
-        candidate of a cut tenant, whose deadline is most like theirs.
+        candidate of a truncated tenant, whose deadline is most like theirs.
         """
         hidden_tasks = max(self.tasks - sum(each.tasks for each in candidates), 0)
         of_cut_tenants = (each for each in reversed(candidates) if each.tenant in self.cuts)

@@ -329,7 +329,7 @@ class ReadyQueue:
         return Choice(candidate, has_jumped=True, is_old=is_old)
 
     def note_choice(self, choice: Choice) -> None:
-        """Record how far this worker has come in its share."""
+        """Record the due time that this worker has reached in its own part of the backlog."""
         if choice.is_front_of_share:
             batch = choice.batch
             self._reached_due_times[0][batch.entry.priority, batch.tenant] = batch.due

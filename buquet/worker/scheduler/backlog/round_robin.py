@@ -45,7 +45,7 @@ _LineKey = tuple[LaneKey, bool, bool]
 
 @define(eq=False)
 class _Standing:
-    """What decides a tenant's place in this worker."""
+    """A tenant's use of this worker, which determines when it is served next."""
 
     is_new: bool = True
     """Whether the tenant has had no turn here since it last had nothing to run."""
@@ -53,7 +53,7 @@ class _Standing:
     """Its tasks that are running or claimed, and its batches that are being read."""
     claims_by_kind: defaultdict[str, int] = field(factory=lambda: defaultdict(int))
     virtual_runtimes: dict[tuple[int, str], float] = field(factory=dict)
-    """The thread time that it has had, by priority and kind: a report costs its mails little."""
+    """Its thread time, by priority and kind, so that a slow report doesn't delay its emails."""
     last_costs: dict[tuple[int, str], float] = field(factory=dict)
     """The cost of its last attempt, by priority and kind."""
     slow_kinds: set[str] = field(factory=set)
@@ -70,7 +70,7 @@ class _Standing:
 
 
 class _Place(NamedTuple):
-    """A tenant's place in a lane, with its next batch. The least goes first."""
+    """A tenant's sort key in a lane, with its next batch. The smallest key goes first."""
 
     negated_priority: int
     claims: int
@@ -98,10 +98,10 @@ class RoundRobin:
         factory=lambda: defaultdict(_Standing, {NO_TENANT: _Standing(is_new=False)})
     )
     _lines: dict[_LineKey, list[_Place]] = field(factory=dict)
-    """Heaps of places. In each lane, new tenants and those with a lone claim have a line of their
-    own, since their rank among the others changes from turn to turn."""
+    """Heaps of the tenants' sort keys. In each lane, new tenants and tenants with a single claim
+    have separate heaps, because their rank among the other tenants changes with each choice."""
     _places: dict[tuple[LaneKey, str], _Place] = field(factory=dict)
-    """The current places, by lane and tenant. Any other place in a line is outdated."""
+    """The current sort keys, by lane and tenant. Any other key in `_lines` is outdated."""
     _virtual_times: dict[int, float] = field(factory=dict)
     """By priority, the highest runtime at which a turn has begun. Lag is measured from here, so
     with one value for all, a busy higher priority would wipe out the debts of a lower one."""
@@ -129,7 +129,7 @@ class RoundRobin:
         return min(plain_place, rival, key=self._sort_key).item
 
     def _waive_lone_claim(self, place: _Place) -> _Place:
-        """Let a tenant's only claim not count, or a mail that hangs would hold up all its mails.
+        """Ignore a tenant's only claim, so that one hanging task doesn't delay all its others.
 
         That holds only while no tenant has several claims. Otherwise each tenant with long tasks
         would come to have two threads, and a few of them would have all.
@@ -156,7 +156,7 @@ class RoundRobin:
         return (place.item.candidate for place in self._places.values())
 
     def heads(self) -> list[Candidate]:
-        """Return the first candidate of each line."""
+        """Return the next batch of the first tenant in each heap of tenants."""
         return [line[0].item.candidate for line in self._lines.values()]
 
     def _place_of(self, item: HeapItem) -> _Place:
@@ -213,13 +213,13 @@ class RoundRobin:
         self._drop_place(lane, self._places.pop((lane, tenant)))
 
     def clear(self) -> None:
-        """Remove all batches. The tenants keep their standing."""
+        """Remove all batches. The tenants' claims and thread time are kept."""
         self.heaps = {}
         self._lines = {}
         self._places = {}
 
     def _line_up(self, tenant: str, lane: LaneKey) -> None:
-        """Give a tenant a new place in a lane, since its standing or its next batch has changed."""
+        """Sort a tenant into a lane again, after its usage or its next batch has changed."""
         previous_place = self._places.get((lane, tenant))
         place = self._places[lane, tenant] = self._place_of(self.heaps[tenant][lane][0])
         heappush(self._lines.setdefault(place.line_in(lane), []), place)
@@ -231,7 +231,7 @@ class RoundRobin:
             self._line_up(tenant, lane)
 
     def _drop_place(self, lane: LaneKey, place: _Place) -> None:
-        """Keep outdated places from the front of a line, after one of them has become outdated."""
+        """Pop outdated sort keys from the top of the heap that contains `place`."""
         line_key = place.line_in(lane)
         line = self._lines[line_key]
         while line and self._places.get((lane, line[0].item.candidate.tenant)) is not line[0]:
@@ -269,7 +269,7 @@ class RoundRobin:
         self._set_runtime(tenant, priority, kind, runtime + seconds)
 
     def _initial_runtime(self, priority: int, kind: str) -> float:
-        """Return a newcomer's runtime: the virtual time, unless a rival of its kind has less.
+        """Return the thread time that a new tenant starts with, level with the waiting tenants.
 
         A backlog under a limit falls behind the virtual time. The newcomer's second task would
         otherwise wait until that backlog has caught up.

@@ -1,4 +1,4 @@
-"""The candidates that a worker knows of, in bounded memory.
+"""Keeps the candidates (batches that may have tasks to claim) in a bounded amount of memory.
 
 A backlog may not fit into memory. If only its oldest entries were kept, a new task of a higher
 priority would wait until the backlog was nearly done, and so would a task behind many whose limits
@@ -91,7 +91,7 @@ class Table:
         self.lanes: defaultdict[LaneKey, Lane] = defaultdict(Lane)
         self.dropped_until: OrderedDict[str, float] = OrderedDict()
         self.limits_of_cut_entries: dict[str, str] = {}
-        """The limit keys that only a read revealed, for entries cut from a lane, by entry key."""
+        """The limit keys of entries evicted from memory, if it took a read to find them."""
         self._queue = queue
         self._round_robin = round_robin
         self._roster = roster
@@ -259,7 +259,7 @@ class Table:
     def burst_status(self, now: float, waits_until: float) -> BurstStatus:
         """Return which tasks are due, in memory or among those that did not fit into it.
 
-        `waits_until` is the latest start under a rate that is worth the wait.
+        A burst waits for a rate limit only if it allows another task by `waits_until`.
         """
         batches = (row.candidate for row in self.rows.values() if row.candidate.tasks)
         due_batches = [each for each in batches if each.not_before <= now or each.waits_for]
@@ -342,9 +342,9 @@ class Table:
             lane.reads_until_refill = math.inf
 
     def _plan_refill_by_tenant(self, lane: Lane, candidates: list[Candidate]) -> None:
-        """Plan a refill for when any cut tenant runs low, as one with short tasks soon does.
+        """Plan to list the lane again when any tenant has few of its batches left in memory.
 
-        Tenants with few rows each are too many for that: they would list the index for each task.
+        Don't use this if each tenant has only a few rows, or every task would cause a listing.
         """
         candidates_by_tenant: defaultdict[str, list[Candidate]] = defaultdict(list)
         for candidate in candidates:
@@ -363,7 +363,7 @@ class Table:
         return sum(self._roster.owns(candidate.entry) for candidate in candidates)
 
     def _trim(self, now: float) -> dict[LaneKey, list[TableRow]]:
-        """Cut long lanes to fit in memory. Return each lane's due candidates, oldest first."""
+        """Truncate long lanes to fit in memory. Return each lane's due rows, oldest first."""
         due_rows: defaultdict[LaneKey, list[TableRow]] = defaultdict(list)
         for row in sorted(self.rows.values(), key=_position):
             if row.candidate.not_before <= now and not row.is_being_read:
@@ -389,7 +389,7 @@ class Table:
         return {**due_rows, WAITING: waiting_rows}
 
     def _trim_lane(self, lane: Lane, rows: list[TableRow], room: int) -> list[TableRow]:
-        """Cut a lane to its room, which its tenants share equally. Return the rows that stay."""
+        """Truncate a lane to `room` rows, divided equally among its tenants, and return them."""
         rounds = _round_by_row(rows)
         cut_rows = sorted(rows, key=rounds.__getitem__)[room:]
         has_rivals = max(rounds.values()) < len(rows) - 1
@@ -510,7 +510,7 @@ class Table:
             self._refill_before_empty(shortened_lanes)
 
     def _refill_before_empty(self, lane_keys: Collection[LaneKey]) -> None:
-        """Keep the refill of a cut lane from waiting for more reads than it has candidates."""
+        """Make sure that truncated lanes are listed again before they run out of candidates."""
         queued_counts = Counter(row.lane for key, row in self.rows.items() if key in self._queue)
         for lane_key in lane_keys:
             lane = self.lanes.get(lane_key)

@@ -54,7 +54,7 @@ class LimitRequests:
         return self._grants.decide(request, record, demand, chance, self._load.now)
 
     def postpone_batches_if_closed(self, key: str) -> None:
-        """Move a limit key's batches to the waiting lane, if it has no room for a while."""
+        """Take a limit key's batches out of the ready queue, if the limit will stay full."""
         if self._grants.is_closed(key, self._load.now):
             self._table.reclassify(key, self._load.now)
 

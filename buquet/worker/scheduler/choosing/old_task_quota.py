@@ -1,6 +1,6 @@
 """Divides a worker between its old tasks and the urgent ones, whose deadlines are at risk.
 
-In a rush there is always another urgent task, so if those always went first, no old task would
+Under load there is always another urgent task, so if those always went first, no old task would
 start. Giving old tasks every fourth start is too simple: long ones would come to hold every thread,
 and short urgent ones would expire.
 
@@ -38,7 +38,7 @@ class _ThreadUse:
 
 @define(eq=False)
 class OldTaskQuota:
-    """What a worker owes its old tasks, and how many threads they have."""
+    """Tracks the starts and thread time that older tasks have lost to urgent tasks."""
 
     _threads: int
     _rules: Rules

@@ -92,7 +92,7 @@ class Order:
         return self._load.now < self._yields_until.get(batch_or_lane.kind, 0)
 
     def _awaits_higher_priority(self, priority: int) -> bool:
-        """Return whether a write or a refill is about to queue tasks of a higher priority."""
+        """Return whether a write or a listing is about to queue tasks of a higher priority."""
         for row, until in self._rows_being_written.items():
             candidate = row.candidate
             if candidate.entry.priority <= priority or self._load.now >= until:
@@ -110,7 +110,7 @@ class Order:
         return False
 
     def _is_refill_worth_waiting_for(self, lane: LaneKey) -> bool:
-        """Return whether the refill of a lane will soon bring tasks that may start."""
+        """Return whether listing more of a lane's entries will soon find tasks that can start."""
         verdict = self._rules.verdict(
             lane.kind, lane.limit, batches_being_read=self._load.batches_being_read.values()
         )
@@ -139,7 +139,7 @@ class Order:
         return self._awaits_higher_priority(priority)
 
     def preempts(self, rival: Candidate, key: str, ending_claims: Collection[Claim]) -> bool:
-        """Return whether a rival goes before the batch at `key`, whose results are being written.
+        """Return whether `rival` goes before the batch at `key`, whose results are being written.
 
         A batch that is queued only to expire its tasks does not.
         """

@@ -51,7 +51,7 @@ class _Selection(NamedTuple):
 
 @define(eq=False)
 class Reservations:
-    """The room that tasks take, from their choice to the end of their claims."""
+    """Counts tasks against threads and limits, from when they are chosen until they finish."""
 
     _load: Load
     _order: Order
@@ -170,7 +170,7 @@ class Reservations:
     def _leave_threads_to_urgent(
         self, chosen_tasks: list[Task], limit: str, may_start: MayStart
     ) -> list[Task]:
-        """Return those tasks of an old batch that may go before a waiting batch at risk."""
+        """Return the tasks that may start while a batch with an urgent deadline is waiting."""
         task = chosen_tasks[0]
         urgent_batch = self._queue.first_at_risk(task.priority, may_start)
         if urgent_batch is None or urgent_batch.deadline >= deadline_of(task):
@@ -235,7 +235,7 @@ class Reservations:
             self._order.reset_closed_key_reads(task.kind)
 
     def _settle_shared_limit(self, reservation: Reservation, claimed_count: int) -> None:
-        """Refund unused slots and starts. If the key opens or closes, its batches change lanes."""
+        """Return unused capacity to a limit. Requeue its batches if it fills up or frees up."""
         limit = reservation.limit
         now = self._load.now
         unused_count = len(reservation.tasks) - claimed_count

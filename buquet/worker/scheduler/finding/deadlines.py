@@ -4,7 +4,7 @@ Tasks miss their deadlines when no thread is free to notice, and the next sweep 
 away. So deadlines are tracked apart from the table, for a thread outside the pool.
 
 Every worker lists the same deadlines. If all acted on them at once, each batch would get a write
-from every worker, so they stand in line.
+from every worker, so each worker waits for a different delay.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Passes the poll loop's listings on to the scans, the peeks and the tracked deadlines."""
+"""Passes the poll loop's listings on to the parts that track due batches and deadlines."""
 
 from __future__ import annotations
 

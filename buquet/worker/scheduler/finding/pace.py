@@ -1,8 +1,9 @@
 """Decides when a worker reads the doorbell, and when it polls and peeks.
 
 No fixed pause between polls suits both a quiet queue and a busy one: a short pause makes an idle
-fleet expensive, and a long one makes tasks wait. So an idle worker relies on the doorbell and its
-watches, workers under traffic poll in turns, and a worker with a backlog peeks between rare polls.
+fleet expensive, and a long one makes tasks wait. So an idle worker reads the doorbell, and only
+polls occasionally as a fallback. Under steady traffic, workers take turns to poll. A worker with a
+backlog polls rarely, and lists only the newest entries ("peeks") in between.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ FOLLOW_UP_POLL_FACTOR = 2
 """When a poll that no ring prompted wins a task, the worker polls in turns until that task is this
 many times `poll_max` old, since the producer's next tasks may come without a ring too. The time
 grows with the number of workers, since each wins only its share of those tasks. Without these
-polls, each such task would wait for a watch."""
+polls, each such task would wait for the next fallback poll."""
 
 
 class PollTimes(NamedTuple):

@@ -1,9 +1,11 @@
-"""Tracks the doorbell's rings, and which of them call for a poll.
+"""Decides which changes of the doorbell need a poll.
 
-Reading the doorbell costs a twelfth of a poll, so an idle worker can look for work often. But a
-poll after every ring is not enough, and sometimes too much. Writers don't ring while a ring covers
-their entries, so the end of a cover needs a poll too. And on a busy queue, each ring would make all
-workers poll at once, out of turn.
+The doorbell is an object that producers overwrite ("ring") to announce new tasks. Reading it costs
+a twelfth of a listing, so an idle worker can check for work often.
+
+On a busy queue, a ring also announces ("covers") the tasks of the next few seconds, so the worker
+must poll again when that period ends. It doesn't poll after every ring there, because all workers
+would then poll at the same time.
 """
 
 from __future__ import annotations
@@ -37,11 +39,11 @@ class Rings:
     _version: object = None
     _ring: Ring = field(factory=Ring)
     _busy_since: float = math.inf
-    """Since when rings have covered new entries without a gap."""
+    """The start of the current period of continuous traffic."""
 
     @property
     def covered_until(self) -> float:
-        """Until when writers don't ring, since the last ring covers their entries."""
+        """The end of the period in which producers add tasks without ringing again."""
         return self._ring.until if self._ring.cover else 0.0
 
     def is_silent_since(self, moment: float) -> bool:

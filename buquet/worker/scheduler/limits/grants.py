@@ -347,7 +347,8 @@ class Grants:
             self._close(request.key, WaitReason.SHARED_CONCURRENCY, grant.ask_for_slots_at, now)
             insort(read_times, grant.ask_for_slots_at)
             return None
-        max_pause = self._poll_max * (0.8 if self._is_remote and grant.stored_slots != 0 else 0.1)
+        is_patient = self._is_remote and not grant.is_queued_for_slot
+        max_pause = self._poll_max * (0.8 if is_patient else 0.1)
         pause = max((now - grant.slots_refused_since) / 2, self._idle_slot_seconds / 4)
         grant.ask_for_slots_at = now + min(pause, max_pause) * (1 - chance / 4)
         insort(read_times, grant.ask_for_slots_at)
@@ -472,7 +473,7 @@ class Grants:
         for key, grant in self._grants.items():
             if grant.is_busy:
                 continue
-            is_in_line = grant.stored_slots == 0 and grant.is_stored_count_certain
+            is_in_line = grant.is_queued_for_slot and grant.is_stored_count_certain
             if grant.has_unused_slots_or_starts and not is_in_line:
                 last_start = grant.starts[-1] + RESERVED_START_VALID_SECONDS if grant.starts else 0
                 times[key] = max(grant.idle_since + max(kept_for, self._write_seconds), last_start)
