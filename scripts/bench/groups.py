@@ -10,6 +10,7 @@ from scripts.bench import (
     isolation,
     limits,
     mechanisms,
+    overload,
     process,
     prompt,
     s3,
@@ -31,6 +32,7 @@ GROUPS: dict[str, Measure] = {
     "sqlite": sqlite.measure,
     "site": site.measure,
     "urgent": urgent.measure,
+    "overload": overload.measure,
     "s3": s3.measure,
     "commit": commit.measure,
     "scale": scale.measure,
@@ -40,4 +42,4 @@ GROUPS: dict[str, Measure] = {
     "workflows": workflows.measure,
     "mechanisms": mechanisms.measure,
 }
-ON_SEAWEEDFS = {"fleet", "prompt", "s3", "commit", "limits"}
+ON_SEAWEEDFS = {"fleet", "prompt", "overload", "s3", "commit", "limits"}

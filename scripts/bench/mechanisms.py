@@ -38,6 +38,8 @@ class Mechanism:
     patches: Mapping[str, Any]
     """Replacements by their paths in `buquet.worker`, as for a planted `Fault`: the new value of a
     constant, or a function that is called with the original and then the arguments."""
+    profile: str | None = None
+    """The latencies of the store, if the workload needs the real `S3Store`."""
 
     def run(self, settings: Settings, seed: int, *, is_on: bool) -> list[Result]:
         """Run the workload, with the mechanism or without it."""
@@ -45,7 +47,7 @@ class Mechanism:
             if not is_on:
                 for path, replacement in self.patches.items():
                     stack.enter_context(Fault(self.name, f"worker.{path}", replacement).planted())
-            fleet = stack.enter_context(new_fleet(seed))
+            fleet = stack.enter_context(new_fleet(seed, self.profile))
             return self.workload(fleet, settings)
 
 
@@ -217,6 +219,19 @@ MECHANISMS = (
         "the line for expiry",
         workloads.deadlines_in_a_fleet,
         {"scheduler.roster.Roster.expiry_rank": returns(0)},
+    ),
+    # --- overload
+    Mechanism(
+        "the claim margin",
+        workloads.overloaded_worker,
+        {"scheduler.backlog.table.Table.demote": skip},
+        profile="aws-slow",
+    ),
+    Mechanism(
+        "the congestion window",
+        workloads.spike_on_a_small_server,
+        {"scheduler.congestion.Congestion.note_claim": skip},
+        profile="aws",
     ),
     # --- shared limits
     Mechanism(

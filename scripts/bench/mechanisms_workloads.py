@@ -16,7 +16,9 @@ from unittest import mock
 from buquet import Limit
 from buquet.core import keys
 from scripts.bench.settings import Settings
+from tests.fleet.capacity import Queueing
 from tests.fleet.fleet import MONTH, PRICES, Fleet
+from tests.fleet.overload import App, bounded_fan_outs, share_started_after_spike
 from tests.fleet.tenants import Site, mails_beside_imports, threads_beside_a_hanging_tenant
 from tests.fleet.test_shared_limits import Limited
 from tests.fleet.test_waiting import fill
@@ -451,3 +453,21 @@ def other_type_behind_spent_rates(fleet: Fleet, settings: Settings) -> list[Resu
     fleet.workers[0].task("plain")(fleet.handler)
     _run_until_started(fleet, [task_id], 600)
     return [_longest_wait(fleet, [task_id])._replace(what="wait")]
+
+
+# --- overload
+
+
+def overloaded_worker(fleet: Fleet, settings: Settings) -> list[Result]:
+    """A worker on `aws-slow` gets 32 tasks a second with `ttl=10`, twice as many as it can run."""
+    throughput = App(fleet).throughput(32, lead=25, seconds=settings.sized(30), ttl_seconds=10)
+    return [Result("throughput", "tasks/s", throughput)]
+
+
+def spike_on_a_small_server(fleet: Fleet, settings: Settings) -> list[Result]:
+    """Four workers get a spike of tasks with `ttl=20`, on a server for 50 requests a second."""
+    with bounded_fan_outs():
+        app = App(fleet, 4)
+        store = Queueing(fleet, 50)
+        share = share_started_after_spike(app, store, after=settings.sized(45), ttl=20)
+    return [Result("new tasks that start afterwards", "%", 100 * share)]
