@@ -107,3 +107,28 @@ def test_a_busy_worker_stays_alive_for_a_process_that_read_its_record_long_ago(f
 
     assert timing.why_late(late, (), in_long_sweep) == "backlog"
     assert timing.why_late(late, (), from_cache) == "backlog"
+
+
+def test_a_restarted_worker_does_not_take_its_predecessor_for_busy(fleet):
+    fleet.start()
+    fleet.run(3)
+    fleet.processes[0].die()
+    late = fleet.submit(0, ttl_seconds=10)
+    fleet.run(35)
+
+    fleet.start()
+    fleet.run(10)
+
+    assert fleet.queue.get(late).expiry_reason == "no worker"
+
+
+def test_a_worker_of_another_type_does_not_take_a_killed_peer_for_busy(fleet):
+    fleet.start()
+    fleet.start(types=("other",))
+    fleet.run(3)
+    fleet.processes[0].die()
+    late = fleet.submit(0, ttl_seconds=40)
+
+    fleet.run(50)
+
+    assert fleet.queue.get(late).expiry_reason == "no worker"

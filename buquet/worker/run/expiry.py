@@ -10,6 +10,7 @@ from functools import partial
 
 from attrs import define, field
 
+from buquet.clock import EPOCH
 from buquet.concurrency.fan_out import act_on_each
 from buquet.core import index, timing
 from buquet.core.index import EntryState
@@ -52,6 +53,7 @@ class Expiry:
     _next_deadline_by_entry: dict[str, float] = field(factory=dict, init=False)
     """The next deadline in each batch that was just read, by the key of its entry."""
     _fleet: tuple[WorkerRecord, ...] = field(default=(), init=False)
+    _fleet_read_at: datetime = field(default=EPOCH, init=False)
     _fleet_cached_until: float = field(default=0.0, init=False)
 
     def run(self) -> None:
@@ -109,6 +111,7 @@ class Expiry:
         """
         now = self._ledger.store.clock.monotonic()
         if now >= self._fleet_cached_until:
+            self._fleet_read_at = self._ledger.now()
             self._fleet = tuple(self._ledger.workers.all())
             self._fleet_cached_until = now + FLEET_CACHE_SECONDS
 
@@ -159,7 +162,8 @@ class Expiry:
     def _explain_expiry(self, limit: str, task: Task) -> str:
         if task.task_type not in self._record.task_types:
             paused = self._ledger.control.last.paused
-            return timing.why_late(task, paused, self._fleet, self._record.queue_by_type)
+            workers = list(timing.workers_alive_for(task, self._fleet, self._fleet_read_at))
+            return timing.why_late(task, paused, workers, self._record.queue_by_type)
         with self._dispatcher.scheduling() as scheduler:
             return scheduler.expiry_reasons.why_late(
                 task, limit, self._record, self._ledger.latest()

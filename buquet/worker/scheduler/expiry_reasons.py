@@ -54,7 +54,8 @@ class ExpiryReasons:
             held_back_kinds = self.held_back_kinds()
         own_record = evolve(own_record, held_back=held_back_kinds)
         # The roster reads each record once, so only the fields that never change count.
-        other_records = (evolve(each, held_back=()) for each in self._roster.records.values())
+        peers = timing.workers_alive_for(task, self._roster.records.values(), own_record.started_at)
+        other_records = (evolve(each, held_back=()) for each in peers)
         records = (own_record, *other_records)
         workers = [evolve(record, lease_expires_at=lease_end) for record in records]
         # The queue of a type without a handler may be paused.
