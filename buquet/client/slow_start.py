@@ -6,12 +6,13 @@ import math
 
 from attrs import define, field
 
-MAX_FAST_SECONDS = 2.0
+MAX_FAST_SECONDS = 1.25
 """A call that takes longer than this is slow, whatever `give_up_after` is."""
 
-FAST_SHARE_OF_GIVE_UP = 0.25
+FAST_SHARE_OF_GIVE_UP = 0.375
 """A call is also slow if it takes more than this share of `give_up_after`. The load can double
-before the first slow call finishes, and those later calls must still finish in time."""
+before the first slow call finishes, and those later calls must still finish in time. With a smaller
+share, calls would count as slow just because they open new HTTPS connections."""
 
 SIZE_TOLERANCE_BYTES = 16_000
 """How far the calls may exceed their size limit. Otherwise a call would have to wait just because
