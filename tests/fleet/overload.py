@@ -6,7 +6,7 @@ from functools import partial
 from typing import NamedTuple
 from unittest import mock
 
-from buquet import StoreError, Worker
+from buquet import StoreError, SubmitUnclear, Worker
 from buquet.client.submit import insert
 from tests.fleet.fleet import new_fleet
 
@@ -59,7 +59,7 @@ class App:
 
     def _submit(self, queue, items, ids):
         self.fleet.submitted += len(items)
-        with suppress(StoreError):  # an overloaded store refuses some
+        with suppress(StoreError, SubmitUnclear):  # an overloaded store refuses some
             ids.extend([task.id for task in insert.store(queue.ledger, items)])
 
     def throughput(self, rate, *, lead, seconds=30, **options):
