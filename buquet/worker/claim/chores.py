@@ -20,8 +20,9 @@ ENTRY_DELETE_DELAY_SECONDS = 0.2
 """How long the index entries of finished batches are collected, to be deleted in one request. It is
 short, because other workers still list and read them meanwhile."""
 
-SOLO_ENTRY_DELETE_DELAY_SECONDS = 1.0
-"""How long a worker without peers collects the entries of finished batches before deleting them."""
+LAZY_ENTRY_DELETE_DELAY_SECONDS = 1.0
+"""The same delay for a worker that has no peers, or whose store is overloaded. Prompt deletes would
+use a fifth of a small server's capacity."""
 
 MAX_ENTRY_DELETE_DELAY_SECONDS = 4.0
 """The entry of a long task waits for half of the task's run time, up to this. Long tasks end far
@@ -74,9 +75,9 @@ class Chores:
             raise write.error
         return write.has_begun
 
-    def schedule_deletes(self, commit: Commit, *, has_peers: bool) -> None:
+    def schedule_deletes(self, commit: Commit, *, is_urgent: bool) -> None:
         """Plan the deletion of the index entries that a commit has made obsolete."""
-        seconds = ENTRY_DELETE_DELAY_SECONDS if has_peers else SOLO_ENTRY_DELETE_DELAY_SECONDS
+        seconds = ENTRY_DELETE_DELAY_SECONDS if is_urgent else LAZY_ENTRY_DELETE_DELAY_SECONDS
         ran = next((timing.ran(task, commit.at) for task, _ in commit.revisions), None)
         self._delayed_entries += 1
         if ran and self._delayed_entries <= MAX_DELAYED_ENTRIES:
