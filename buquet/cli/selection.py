@@ -191,7 +191,9 @@ _SHORT_ID = re.compile(r"[0-9a-f]{4}[0-9a-f-]{0,31}", re.IGNORECASE)
 _CSV_HEADING = re.compile(r"(?:task[ _-]?)?ids?|sep=", re.IGNORECASE)
 _CSV_DELIMITER = re.compile(r"[,;]")
 _FIELD_SEPARATOR = re.compile(r"[,;\s]")
-_NUMBER_OR_DATE = re.compile(r"-?\d[\d-]{3,30}")
+_NUMBER_OR_DATE = re.compile(r"-?\d[\d-]{0,30}")
+_DISTINCT_PREFIX = re.compile(r"[0-9a-f]{8}", re.IGNORECASE)
+"""A value with this many digits won't match a task's id by chance."""
 
 
 def _with_ids_from_stdin(given: Iterable[str]) -> list[str]:
@@ -218,7 +220,7 @@ def _ids_from_stdin() -> Iterator[str]:
         elif cells and cells[0] and not any(map(_CSV_HEADING.fullmatch, cells)):
             first, *others = cells[0].split()
             is_ambiguous = any(pattern.fullmatch(first) for pattern in ambiguous_patterns)
-            if is_ambiguous and not _WHOLE_ID.fullmatch(first):
+            if is_ambiguous and not _DISTINCT_PREFIX.match(first):
                 raise InvalidOptions(
                     f"{first!r} on stdin could be a short task id, or another value such as a row "
                     "number. Nothing was changed. Pass only the column with the task ids."

@@ -81,7 +81,7 @@ def test_only_the_ids_in_a_list_are_read(cli, queue, text, encoding):
 def test_a_short_id_that_is_ignored_is_named(cli, queue):
     a, b = (queue.submit("a").id[:8] for _ in range(2))
 
-    assert f"Ignored '{b}'" in cli("cancel", "-", input=f"{a}…0000 {b}").stderr
+    assert f"Ignored '{b}'" in cli("cancel", "-", input=f"{a} {b}").stderr
 
 
 @pytest.fixture
@@ -102,6 +102,7 @@ def number(queue):
         "id,task_id\n1,{whole}\n{number},\n",
         "id;task_id\n{number};{short}\n",
         "{number}\tAnn\n",
+        "1\t{whole}\n",
         "2026-01-05 {short}\n",
         "c0ffee\t{whole}\n",
     ],
@@ -113,6 +114,18 @@ def test_another_column_is_not_taken_for_short_ids(cli, queue, number, text):
 
     assert (result.exit_code, list(queue.list("cancelled"))) == (2, [])
     assert "only the column" in result.stderr
+
+
+@pytest.mark.parametrize("rest", ["\tpending", " # bad", "\tafter\t{other}"])
+def test_eight_digits_are_an_id_even_before_other_columns(cli, queue, rest):
+    other = queue.submit("other").id
+    while not (task := queue.submit("a")).id[:8].isdecimal():
+        pass
+
+    result = cli("cancel", "-", input=task.id[:8] + rest.format(other=other))
+
+    assert result.exit_code == 0
+    assert [each.id for each in queue.list("cancelled")] == [task.id]
 
 
 def test_a_row_number_is_not_taken_for_a_dependency(cli, queue, number):
