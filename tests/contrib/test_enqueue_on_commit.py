@@ -154,9 +154,16 @@ def test_immediate_mode_runs_the_task_with_the_captured_callbacks():
 
 @pytest.mark.parametrize(
     ("settings", "is_test", "warning_count"),
-    [({}, False, 1), ({}, True, 0), ({"ENQUEUE_ON_COMMIT": False}, False, 0)],
+    [
+        ({}, False, 1),
+        ({}, True, 0),
+        ({"ENQUEUE_ON_COMMIT": False}, False, 0),
+        ({"ENQUEUE_ON_COMMIT": "True"}, False, 1),
+    ],
 )
-def test_only_an_unset_setting_warns(settings, is_test, warning_count, caplog, monkeypatch):
+def test_only_an_unset_or_invalid_setting_warns(
+    settings, is_test, warning_count, caplog, monkeypatch
+):
     monkeypatch.setattr(on_commit, "is_test_run", lambda: is_test)
     on_commit.warn_once_of_early_enqueue.cache_clear()
 

@@ -57,7 +57,7 @@ class QueueConfig:
         self.queues: set[str] = set(names)
         self.options: Mapping[str, Any] = read_iterators(options)
         self._enqueue_on_commit = params.get("ENQUEUE_ON_COMMIT", False)
-        self._has_commit_setting = "ENQUEUE_ON_COMMIT" in params
+        self._has_commit_setting = isinstance(params.get("ENQUEUE_ON_COMMIT"), bool)
         self._unknown_keys = sorted(params.keys() - _KNOWN_KEYS)
 
     @property
