@@ -121,11 +121,16 @@ def test_expiry_is_prompt_again_when_the_store_has_recovered(app, trouble):
 
 def test_cpu_bound_handlers_neither_limit_expiry_nor_cause_a_warning(app, caplog, monkeypatch):
     sleep = SimClock.sleep
-    monkeypatch.setattr(SimClock, "sleep", lambda clock, seconds: sleep(clock, seconds + 0.04))
-    app.fleet.cloud.delay = lambda _: 20 * 0.04  # a request waits for the GIL about twenty times
-    delays = expire_soon(app.fleet, 30, seconds=25)
 
-    app.traffic(2, 35)
+    def sleep_and_wait_for_the_gil(clock, seconds):
+        is_gil_free = app.fleet.engine.time % 0.1 < 0.02  # sometimes a thread is lucky
+        sleep(clock, seconds + (0 if is_gil_free else 0.04))
+
+    monkeypatch.setattr(SimClock, "sleep", sleep_and_wait_for_the_gil)
+    app.fleet.cloud.delay = lambda _: 20 * 0.04  # a request waits for the GIL about twenty times
+    delays = expire_soon(app.fleet, 30, seconds=50)
+
+    app.traffic(2, 60)
 
     assert len(delays) == 30
     assert max(delays) < 7

@@ -12,8 +12,9 @@ logger = logging.getLogger("buquet.worker.claim.claims")  # users filter their l
 PROBE_COUNT = 3
 PROBE_SECONDS = 0.001
 
-MAX_CPU_WAITS_PER_CLAIM = 200
-"""A generous estimate of how often a thread needs the GIL and a core back during one claim."""
+MAX_CPU_WAITS_PER_CLAIM = 50
+"""A generous estimate of how often a thread needs the GIL and a core back during one claim.
+It is usually about 20. A higher value would hide an overloaded store from a busy machine."""
 
 
 def report_latency(context: ClaimContext, seconds: float, *, has_won: bool) -> None:
@@ -22,12 +23,14 @@ def report_latency(context: ClaimContext, seconds: float, *, has_won: bool) -> N
     if store.shares_commits or getattr(store.clock, "is_fake", False):
         return
     with context.dispatcher.scheduling() as scheduler:
-        if seconds <= scheduler.congestion.slow_seconds():
+        slow_seconds = scheduler.congestion.slow_seconds()
+        if seconds <= slow_seconds:
             if has_won:  # a read that won nothing may not have made any request
                 scheduler.congestion.note_claim(seconds)
             return
-    if _measure_cpu_wait(store.clock) * MAX_CPU_WAITS_PER_CLAIM > seconds:
-        return
+    if seconds - _measure_cpu_wait(store.clock) * MAX_CPU_WAITS_PER_CLAIM <= slow_seconds:
+        # It must still count, or the few claims that the probe misjudges would fill the sample.
+        seconds = slow_seconds
     with context.dispatcher.scheduling() as scheduler:
         scheduler.congestion.note_claim(seconds)
         latency = scheduler.congestion.take_warning()
