@@ -52,6 +52,7 @@ class Rings:
 
     def note_reading(self, reading: DoorbellReading | None, now: float, polled_at: float) -> None:
         """Record a reading of the doorbell. `reading` is None if the doorbell could not be read."""
+        may_have_missed_rings = now - self.read_at >= BUSY_RING_GAP_SECONDS
         self.read_at = now
         self.is_readable = reading is not None
         self.uses_revision = reading is not None and reading.ring is None
@@ -63,6 +64,8 @@ class Rings:
         if (ring := reading.ring) is None:
             self.needs_poll |= is_new
             return
+        if ring.at >= self._ring.until + BUSY_RING_GAP_SECONDS and not may_have_missed_rings:
+            self._busy_since = math.inf  # or the first task after a lull would wait for a turn
         is_unlisted = polled_at < self.covered_until
         is_covered = ring.cover and now < ring.until + BUSY_RING_GAP_SECONDS
         self._busy_since = min(self._busy_since, ring.at) if is_covered else math.inf
