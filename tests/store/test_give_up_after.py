@@ -1,6 +1,7 @@
 """`give_up_after` is one deadline for a whole operation, and all of it is used."""
 
 import sqlite3
+import threading
 from contextlib import closing
 
 import pytest
@@ -80,8 +81,12 @@ def test_a_silent_store_is_waited_for_until_the_deadline(slow, limit, config):
 @pytest.mark.parametrize("coalesce", [False, True])
 def test_each_submit_may_use_nearly_all_of_the_time(slow, coalesce):
     queue = slow.queue(1.9, give_up_after=2, coalesce=coalesce)
+    earlier_threads = set(threading.enumerate())
 
     queue.submit("job")
+    for thread in set(threading.enumerate()) - earlier_threads:
+        if thread.name.endswith("ring"):  # it would advance the clock during the next submit
+            thread.join()
     queue.submit("job")
 
     assert slow.count("PutObject") == 2
