@@ -190,6 +190,8 @@ class Queue:
                     submission.tasks = new_operation().run(insert.store, self.ledger, [item])
                 if started_at is not None:
                     slow_loops.note_submit(self.store, item.name, started_at)
+            if not self.immediate:
+                return submission.tasks[0]
             self._run_immediately(submission.tasks)
         return self._with_results(submission.tasks)[0]
 

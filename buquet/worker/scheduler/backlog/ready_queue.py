@@ -111,6 +111,8 @@ class ReadyQueue:
 
     def first_at_risk(self, priority: int, may_start: MayStart) -> Candidate | None:
         """Return the first candidate at risk that may start, if it has this priority."""
+        if not self._heaps_at_risk:
+            return None
         item = _first_startable(self._heaps_at_risk, may_start)
         if item and item.candidate.entry.priority == priority:
             return item.candidate
@@ -177,7 +179,7 @@ class ReadyQueue:
         self._earliest_safe_deadline.clear()
         self._limit_waits.clear()
         self._pool_wait = 0.0
-        if all(each.deadline == math.inf for each in backlog):
+        if not [each for each in backlog if each.deadline < math.inf]:
             self._unassessed_backlog = backlog
             return
         self._unassessed_backlog = ()
@@ -238,7 +240,8 @@ class ReadyQueue:
         """Add a candidate to the heaps of its lane."""
         entry = candidate.entry
         tier = self._ownership_tier(candidate, now)
-        push_id = self._new_push_id(entry.key)
+        self._last_push_id += 1
+        push_id = self._push_ids[entry.key] = self._last_push_id
         age = candidate.due
         deadline = candidate.deadline
         if tier != OWN:
@@ -261,11 +264,6 @@ class ReadyQueue:
             heappush(self._heaps_at_risk.setdefault(lane, []), item._replace(rank=deadline))
             heappush(self._deadlines_at_risk, _Deadline(candidate.deadline, item, lane))
 
-    def _new_push_id(self, key: str) -> int:
-        self._last_push_id += 1
-        self._push_ids[key] = self._last_push_id
-        return self._last_push_id
-
     def demote(self, since: float, until: float, now: float) -> list[Candidate]:
         """Put the candidates with deadlines in a range last within their priorities.
 
@@ -279,7 +277,8 @@ class ReadyQueue:
                 continue
             candidate = item.candidate
             self.remove(candidate, lane)
-            push_id = self._new_push_id(candidate.entry.key)
+            self._last_push_id += 1
+            push_id = self._push_ids[candidate.entry.key] = self._last_push_id
             item = item._replace(rank=DEMOTED + item.rank, age=-deadline, push_id=push_id)
             heappush(self._demoted_heaps.setdefault(lane, []), item)
             if deadline <= now:
@@ -291,7 +290,9 @@ class ReadyQueue:
         entry = candidate.entry
         if candidate.contended_until > now:
             return CONTENDED
-        if candidate.is_own or self._roster.fleet_position(entry.task_type).size == 1:
+        if candidate.is_own or not self._roster.peers:
+            return OWN
+        if self._roster.fleet_position(entry.task_type).size == 1:
             return OWN
         if candidate.due < self._reached_due_times[-1].get((entry.priority, candidate.tenant), 0):
             return OVERTAKEN

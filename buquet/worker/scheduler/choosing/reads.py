@@ -150,10 +150,10 @@ class Reads:
         Returns:
             Whether a scan may be due sooner.
         """
-        tasks_for_other_threads = sum(each.tasks for each in candidates) - 1  # the reader runs one
-        self._expected_tasks -= tasks_for_other_threads
+        self._expected_tasks += 1  # the reader's own task was never counted
         self._reads_in_flight -= len(candidates)
         for candidate in candidates:
+            self._expected_tasks -= candidate.tasks
             key = candidate.entry.key
             if self._load.batches_being_read.get(key) is candidate:
                 self._load.end_read(key)

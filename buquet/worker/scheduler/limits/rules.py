@@ -241,7 +241,8 @@ class Rules:
 
     def count_against_local_limit(self, kind: str, count: int) -> None:
         """Count tasks of one kind against its per-process limit. A negative count is a refund."""
-        if local_limit := self.local_limit(kind):
+        local_limit = self.local_limit(kind) if self._local_limits else None
+        if local_limit:
             local_limit.take(count, self._monotonic)
 
     def run_alone(self, task: Task) -> None:
