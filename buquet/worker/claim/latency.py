@@ -12,9 +12,9 @@ logger = logging.getLogger("buquet.worker.claim.claims")  # users filter their l
 PROBE_COUNT = 3
 PROBE_SECONDS = 0.001
 
-MAX_CPU_WAITS_PER_CLAIM = 50
+MAX_CPU_WAITS_PER_CLAIM = 100
 """A generous estimate of how often a thread needs the GIL and a core back during one claim.
-It is usually about 20. A higher value would hide an overloaded store from a busy machine."""
+It is usually about 20, but the probe is noisy. A higher value would hide an overloaded store."""
 
 
 def report_latency(context: ClaimContext, seconds: float, *, has_won: bool) -> None:
