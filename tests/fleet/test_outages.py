@@ -246,9 +246,9 @@ def test_a_provider_that_answers_429_is_left_alone(fleet, workers, rate):
     assert max(site.provider.calls.values()) <= 60
     assert site.recover() <= 70
     site.await_deliveries(len(messages))
-    assert {(task.status, task.attempt) for task in site.queue.list(task_type="send_sms")} == {
-        ("completed", 1)
-    }
+    tasks = list(site.queue.list(task_type="send_sms"))
+    assert {task.status for task in tasks} == {"completed"}
+    assert sum(task.attempt - 1 for task in tasks) == site.provider.calls.total()
 
 
 @pytest.mark.long
@@ -314,7 +314,7 @@ def test_the_failure_of_a_type_that_shares_a_service_makes_a_mail(fleet):
 )
 @pytest.mark.long
 def test_doctor_names_the_type_within_two_minutes(fleet, workers, code, kind, state, warning):
-    site = Site(fleet, workers, code, RETRIES=3)
+    site = Site(fleet, workers, code.replace("timeout=60", "timeout=10"), RETRIES=3)
     site.traffic(fleet.vary(MINUTE), 1, getattr(site, kind))
     assert site.warnings() == {}
 
@@ -323,6 +323,18 @@ def test_doctor_names_the_type_within_two_minutes(fleet, workers, code, kind, st
 
     assert site.warnings().keys() == {warning}
     assert f" send_{kind}" in site.warnings()[warning]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("kind", ["mail", "sms"])
+def test_doctor_names_a_type_with_a_long_timeout_within_four_minutes(fleet, kind):
+    site = Site(fleet, 1, recipe(MAIL, SMS))
+    site.traffic(MINUTE, 1, getattr(site, kind))
+
+    site.provider.state = "hangs"
+    site.traffic(4 * MINUTE, 1, getattr(site, kind))
+
+    assert f" send_{kind}" in site.warnings()["outcomes"]
 
 
 def test_the_warnings_end_with_the_outage(fleet):

@@ -65,7 +65,7 @@ def recipes_of_the_manual(mail_port):
     code = "\n".join(blocks)
     changes = {
         '"mail.example.org"': f'"127.0.0.1", {mail_port}',
-        "timeout=10": "timeout=2",
+        "timeout=60": "timeout=2",
         "initial_seconds=10, max_seconds=300": "initial_seconds=1, max_seconds=5",
     }
     for written, scaled in changes.items():
