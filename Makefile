@@ -116,6 +116,7 @@ lint: $(READY) ## Check format, lint, layers and types
 	$(BIN)/ruff format --check --quiet .
 	$(BIN)/ruff check .
 	$(BIN)/lint-imports
+	$(BIN)/python scripts/check_test_imports.py tests scripts
 	$(BIN)/mypy
 
 .PHONY: check

@@ -12,10 +12,13 @@ from typing import Any
 import pytest
 from hypothesis import settings
 
+from buquet import Queue, Registry, connect
 from buquet.store import MemoryStore, Store
 from buquet.store.s3 import S3Store
 from buquet.store.sqlite import SqliteStore
-from tests.support.helpers import CRASH_POINTS
+from buquet.testing import FakeClock
+from tests.support.chromium import Chromium, chromium
+from tests.support.helpers import CRASH_POINTS, World
 from tests.support.proxy import Proxy
 from tests.support.s3_servers import (
     ACCESS_KEY,
@@ -29,7 +32,11 @@ from tests.support.s3_servers import (
     run_seaweedfs,
 )
 
-pytest_plugins = ["tests.support.plugins.processes", "tests.support.plugins.skips"]
+pytest_plugins = [
+    "tests.support.plugins.commands",
+    "tests.support.plugins.processes",
+    "tests.support.plugins.skips",
+]
 
 # For a busy machine: few examples, always the same, and no time limit.
 settings.register_profile("buquet", deadline=None, derandomize=True, max_examples=50)
@@ -165,6 +172,45 @@ def mortal(
 
 
 @pytest.fixture
+def clock() -> FakeClock:
+    """A clock that only moves when you advance it. `world` has a clock of its own."""
+    return FakeClock()
+
+
+@pytest.fixture
+def world() -> World:
+    """A store in memory with a fake clock, from which you create queues and workers."""
+    return World()
+
+
+@pytest.fixture
+def queue(world: World) -> Queue:
+    """A queue on the store of `world`."""
+    return world.queue()
+
+
+@pytest.fixture
+def url(tmp_path: Path) -> str:
+    """The URL of a SQLite queue, for tests that open it from a command or another process."""
+    return f"sqlite:///{tmp_path / 'queue.db'}"
+
+
+@pytest.fixture
+def sqlite_queue(url: str) -> Iterator[Queue]:
+    """The queue at `url`."""
+    with connect(url) as queue:
+        yield queue
+
+
+@pytest.fixture
+def tasks() -> Registry:
+    """An empty registry that submits to a queue in memory."""
+    registry = Registry()
+    registry.bind(connect("memory:"))
+    return registry
+
+
+@pytest.fixture
 def memory_store() -> MemoryStore:
     """An empty store in memory."""
     return MemoryStore()
@@ -215,3 +261,9 @@ def proxy_for() -> Iterator[Callable[[S3Server], Proxy]]:
     yield make
     for proxy in proxies:
         proxy.close()
+
+
+@pytest.fixture(scope="module")
+def window() -> Iterator[Chromium]:
+    with chromium() as window:
+        yield window

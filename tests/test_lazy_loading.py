@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 
 import buquet
-from buquet import connect
 
 LAZY_PACKAGES = ["buquet", "buquet.testing", "buquet.worker"]
 
@@ -66,9 +65,8 @@ def python(tmp_path):
 
 
 @pytest.fixture
-def queue(tmp_path):
-    with connect(f"sqlite:///{tmp_path}/queue.db") as queue:
-        yield queue
+def queue(sqlite_queue):
+    return sqlite_queue
 
 
 def test_a_producer_imports_neither_the_worker_nor_the_metrics(python):

@@ -18,10 +18,9 @@ from buquet.core import keys
 from scripts.bench.settings import Settings
 from tests.fleet.capacity import Queueing
 from tests.fleet.fleet import MONTH, PRICES, Fleet
+from tests.fleet.limits import Limited, fill
 from tests.fleet.overload import App, bounded_fan_outs, share_started_after_spike
 from tests.fleet.tenants import Site, mails_beside_imports, threads_beside_a_hanging_tenant
-from tests.fleet.test_shared_limits import Limited
-from tests.fleet.test_waiting import fill
 
 SETTLING_SECONDS = 20
 """For how long new workers poll and read the roster more often."""

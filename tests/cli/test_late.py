@@ -14,8 +14,8 @@ from buquet.client.query.selection import Selection
 from buquet.client.query.stats import LateCount
 from buquet.store import MemoryStore
 from buquet.testing import FakeClock, FaultyStore
-from tests.cli.commands.test_workers import claim
-from tests.dashboard.test_large_queues import look
+from tests.dashboard.browser import open_page
+from tests.support.workers import claim_task
 
 
 def late(queue: Queue, **filters: Any) -> LateCount:
@@ -39,8 +39,8 @@ def test_each_view_says_how_many_are_late(cli: Callable[..., Any], queue: Queue)
     assert "late\tfax\t2\n" in cli("stats").stdout
     assert f"warn\tdeadlines\t{notice}" in cli("doctor").stdout
     assert notice in map(str, _screen_lines(queue, 80))
-    assert notice in look(queue, "").text
-    assert notice in look(queue, "/tasks?status=expired").text
+    assert notice in open_page(queue, "").text
+    assert notice in open_page(queue, "/tasks?status=expired").text
     assert "expired: 2\n" in cli("sweep").stdout
     assert cli("list", "-s", "expired").stderr == ""
 
@@ -60,8 +60,10 @@ def test_the_count_is_what_a_sweep_expires(
         queue.submit("waiting", depends_on=tasks[-1], ttl_seconds=9)
         queue.submit("django:default", {"task": "shop.mail"}, ttl_seconds=9)
         queue.submit("just_now", ttl_seconds=120.2)
-        claim(queue, queue.submit("lost", ttl_seconds=9).id)
-        claim(queue, queue.submit("busy", unique=True, ttl_seconds=9).id, lease=timedelta(hours=1))
+        claim_task(queue, queue.submit("lost", ttl_seconds=9).id)
+        claim_task(
+            queue, queue.submit("busy", unique=True, ttl_seconds=9).id, lease=timedelta(hours=1)
+        )
         queue.cancel(queue.submit_many([("ended", 0, {"ttl_seconds": 9}), ("ended", 1)])[0].id)
         clock.advance(120.5)
         names = ("mixed", "paused", "limited", "waiting", "shop.mail", "just_now", "lost")

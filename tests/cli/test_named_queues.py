@@ -8,9 +8,9 @@ from attrs import evolve
 from buquet import Registry
 from buquet.cli.commands.live import _screen_lines
 from buquet.cli.session import Session, Site
-from tests.cli.commands.test_workers import claim, record
 from tests.cli.terminal import on_terminal, without_colours
 from tests.support.helpers import wait_until
+from tests.support.workers import claim_task, write_heartbeat
 
 SEND, RESIZE = "bookwyrm.emailing.send_email", "bookwyrm.preview_images.generate_preview_image_task"
 QUEUES = {SEND: "mail", RESIZE: "video"}
@@ -28,9 +28,9 @@ def running(queue):
     """A live worker that runs a task of `video`, while one of `mail` waits."""
     queue.submit(SEND)
     task = queue.submit(RESIZE)
-    claim(queue, task.id)
+    claim_task(queue, task.id)
     own = {"running": (task.id,), "names": {task.id: RESIZE}}
-    record(queue, queue_by_type=QUEUES, task_types=tuple(QUEUES), **own)
+    write_heartbeat(queue, queue_by_type=QUEUES, task_types=tuple(QUEUES), **own)
     return task
 
 

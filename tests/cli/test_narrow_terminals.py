@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.cli.commands.test_workers import record
 from tests.cli.terminal import on_terminal, without_colours
+from tests.support.workers import write_heartbeat
 
 
 @pytest.fixture
@@ -36,6 +36,6 @@ def test_stats_explains_only_the_columns_that_it_shows(queue, shown):
 
 def test_a_worker_with_thousands_of_queues_takes_a_few_lines(queue, shown):
     queues = {f"type{number}": f"queue{number}" for number in range(3000)}
-    record(queue, task_types=tuple(queues), queue_by_type=queues)
+    write_heartbeat(queue, task_types=tuple(queues), queue_by_type=queues)
 
     assert len(shown("workers")) < 600

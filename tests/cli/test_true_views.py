@@ -7,17 +7,18 @@ from datetime import timedelta
 import pytest
 
 from buquet import Limit, Worker
-from tests.cli.commands.test_workers import TASK, record
 from tests.cli.terminal import on_terminal
-from tests.client.test_forgetting import cancel_before_the_payload_is_read
-from tests.support.helpers import World
+from tests.support.helpers import World, cancel_before_the_payload_is_read
+from tests.support.workers import RUNNING_TASK_ID, write_heartbeat
 
 
 def test_an_estimate_counts_the_running_tasks_that_heartbeats_report():
     queue = World().queue()
     waiting = [queue.submit("email").id for _ in range(101)]
-    unnamed = TASK.replace("f4", "e4")  # these two have ended since the heartbeat
-    record(queue, running=(waiting[0], TASK, unnamed), names={TASK: "email"})
+    unnamed = RUNNING_TASK_ID.replace("f4", "e4")  # these two have ended since the heartbeat
+    write_heartbeat(
+        queue, running=(waiting[0], RUNNING_TASK_ID, unnamed), names={RUNNING_TASK_ID: "email"}
+    )
 
     found = queue.stats()
 
@@ -28,7 +29,7 @@ def test_an_estimate_counts_the_running_tasks_that_heartbeats_report():
 def test_only_a_queue_without_workers_is_told_to_start_one(cli, queue, has_worker):
     task = queue.submit("email", expires_at=queue.now() - timedelta(seconds=5))
     if has_worker:
-        record(queue)
+        write_heartbeat(queue)
 
     for arguments in (["stats"], ["list", "-s", "expired"], ["status", task.id]):
         told = cli(*arguments).stderr
@@ -51,7 +52,7 @@ def test_status_names_the_shared_limit_that_a_task_waits_for(cli, queue):
 
 def test_status_comes_before_a_long_input_with_the_limit_of_a_function(cli, environment, queue):
     task = queue.submit("email", "x" * 5000)
-    record(queue, held_back=("email",))
+    write_heartbeat(queue, held_back=("email",))
 
     told = json.loads(cli("status", task.id, "--json").stdout)
 

@@ -11,8 +11,8 @@ from buquet import PermanentError, Queue, TaskStatus, Worker, connect
 from buquet.cli.commands import changes
 from buquet.testing import FakeClock
 from tests.cli.terminal import on_terminal, without_colours
-from tests.client.query.test_headers import TYPED
 from tests.docs.reading import ROOT
+from tests.support.values import AWKWARD_HEADER_VALUES
 
 Cli = Callable[..., Any]
 
@@ -316,7 +316,7 @@ def test_status_shows_several_tasks(cli: Cli, failed: list[str]) -> None:
 
 
 def test_with_header_selects_exactly_or_is_refused(cli, queue):
-    tasks = [queue.submit("mail", headers={"user": value}) for value in TYPED]
+    tasks = [queue.submit("mail", headers={"user": value}) for value in AWKWARD_HEADER_VALUES]
 
     for pairs in ([""], ["user"], ["=7"], ["user=7", "user=77"]):
         flags = [f"--with-header={pair}" for pair in pairs]

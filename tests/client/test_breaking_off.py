@@ -12,12 +12,6 @@ from buquet.core.keys import BATCHES
 from buquet.testing import FaultyStore
 from tests.support.helpers import World
 
-
-@pytest.fixture
-def world() -> World:
-    return World()
-
-
 ACTS: dict[str, Callable[[Queue, list[str]], Any]] = {
     "archive": lambda queue, ids: queue.archive_many(ids),
     "cancel": lambda queue, ids: queue.cancel_many(ids),

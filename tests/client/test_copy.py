@@ -43,11 +43,6 @@ class Side(World):
 
 
 @pytest.fixture
-def clock():
-    return FakeClock()
-
-
-@pytest.fixture
 def source(clock):
     return Side(clock, 1)
 

@@ -15,6 +15,7 @@ from buquet import (
 )
 from buquet.store import MemoryStore, walk
 from buquet.testing import FakeClock
+from tests.support.helpers import cancel_before_the_payload_is_read
 
 SECRET = "hunter2"
 SIZES = pytest.mark.parametrize("input", [SECRET, SECRET * 10_000], ids=["small", "large"])
@@ -161,17 +162,6 @@ def test_a_registry_that_forgets_by_default_may_have_schedules():
     tasks.periodic("0 3 * * *", arguments={"days": 7})(tasks.task("job")(lambda days: None))
 
     assert tasks.schedules["job"].input == {"days": 7}
-
-
-def cancel_before_the_payload_is_read(monkeypatch, queue, task):
-    def get(store, key, **options):
-        if key.startswith("payloads/") and pending:
-            queue.cancel(pending.pop().id)
-        return real(store, key, **options)
-
-    pending = [task]
-    real = type(queue.store).get
-    monkeypatch.setattr(type(queue.store), "get", get)
 
 
 def test_an_input_that_is_forgotten_during_a_copy_is_no_damage(memory_store, monkeypatch):

@@ -19,12 +19,6 @@ from buquet import (
     connect,
 )
 from buquet.testing.clock import START
-from tests.support.helpers import World
-
-
-@pytest.fixture
-def queue() -> Queue:
-    return World().queue()
 
 
 @pytest.mark.parametrize("limit", [-1, 1.5, True, "5", 10**30])

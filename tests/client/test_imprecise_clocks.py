@@ -11,7 +11,6 @@ from buquet.core.transitions import KEPT_REVISIONS
 from buquet.dashboard import Dashboard
 from buquet.testing import FaultyStore
 from tests.dashboard.browser import Browser
-from tests.support.helpers import World
 
 ZERO, HOUR = timedelta(0), timedelta(hours=1)
 
@@ -28,11 +27,6 @@ class Imprecise(FaultyStore):
 
     def latest(self):
         return self.now() + timedelta(seconds=0.5)
-
-
-@pytest.fixture
-def world():
-    return World()
 
 
 @pytest.fixture

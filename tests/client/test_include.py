@@ -9,12 +9,6 @@ from attrs import evolve
 
 from buquet import ConfigurationError, Registry, Worker, connect
 from buquet.client.schedule_sync import sync_schedules
-from buquet.testing import FakeClock
-
-
-@pytest.fixture
-def queue():
-    return connect("memory:", clock=FakeClock())
 
 
 def declare(registry, task_type, **options):

@@ -3,17 +3,12 @@
 import pytest
 from pydantic import BaseModel
 
-from buquet import Registry, Worker, connect
+from buquet import Registry, Worker
 
 
 @pytest.fixture(params=[iter, set, list, lambda values: dict.fromkeys(values).keys()])
 def many(request):
     return request.param
-
-
-@pytest.fixture
-def queue():
-    return connect("memory:")
 
 
 def test_a_worker_serves_its_queue_names_in_each_run(queue, many):

@@ -6,7 +6,7 @@ from buquet import ConfigurationError, InvalidOptions, Limit, Queue, Registry, S
 from buquet.store import walk
 from buquet.store.memory import MemoryStore
 from buquet.testing import assert_submitted
-from tests.events.test_metrics import Meter, sample
+from tests.support.metrics import Meter, sample
 
 
 @pytest.fixture

@@ -29,6 +29,7 @@ from buquet.core.keys import PAYLOADS
 from buquet.core.model import KEPT_TASKS_PER_KEY, Task
 from buquet.store import PAGE, Listed, MemoryStore, Stored
 from buquet.testing import Crash, FakeClock, FaultyStore
+from tests.support.broken_stores import CarelessStore
 from tests.support.helpers import World
 
 DAY = timedelta(days=1)
@@ -246,14 +247,6 @@ def test_a_late_copy_of_a_submit_does_not_run_again_what_is_just_being_pruned() 
     world.worker(world.queue(store, seed=2)).drain()
 
     assert len(world.runs) == 1
-
-
-class CarelessStore(FaultyStore):
-    """A store that deletes whatever the condition says."""
-
-    def delete_if(self, key: str, etag: str) -> bool:
-        self.delete([key])
-        return True
 
 
 def test_a_store_that_ignores_the_condition_is_refused_before_anything_is_deleted() -> None:

@@ -41,16 +41,6 @@ from buquet.worker.messages import Candidate
 from tests.support.helpers import World
 
 
-@pytest.fixture
-def world() -> World:
-    return World()
-
-
-@pytest.fixture
-def queue(world: World) -> Queue:
-    return world.queue()
-
-
 def fail(queue: Queue, task_type: str = "ok") -> None:
     """Have a worker run what is due and fail it."""
     worker = Worker(queue, check=False)

@@ -27,11 +27,6 @@ class Archived(FaultyStore):
         return super().get(key, unless=unless)
 
 
-@pytest.fixture
-def world() -> World:
-    return World()
-
-
 WALKS: dict[str, Callable[[Queue], Any]] = {
     "list": lambda queue: [task.id for task in queue.list()],
     "list pending": lambda queue: [task.id for task in queue.list("pending")],

@@ -39,16 +39,6 @@ class Address:
 
 
 @pytest.fixture
-def world() -> World:
-    return World()
-
-
-@pytest.fixture
-def queue(world: World) -> Queue:
-    return world.queue()
-
-
-@pytest.fixture
 def tasks(queue: Queue) -> Registry:
     tasks = Registry()
     tasks.bind(queue)

@@ -10,11 +10,6 @@ from buquet import ConfigurationError, InvalidOptions, Queue, RetryPolicy, TaskS
 from tests.support.helpers import World
 
 
-@pytest.fixture
-def world() -> World:
-    return World()
-
-
 @pytest.mark.parametrize("by", [123, b"me", ("a", "b")])
 def test_a_name_that_is_no_text_is_refused_before_anything_is_stored(world: World, by: Any) -> None:
     queue = Queue(world.store, by=by)

@@ -17,7 +17,7 @@ from buquet.core import keys
 from buquet.handlers.options import SubmitOptions
 from buquet.testing import assert_submitted
 from tests.contract.ways import DECLARE, DIFFERENCES, over
-from tests.handlers.test_options import EXAMPLES
+from tests.support.values import OPTION_EXAMPLES
 
 HOUR = timedelta(hours=1)
 FUNCTIONS = DECLARE[1:]
@@ -223,7 +223,7 @@ def test_every_option_of_a_submit_works_on_commit(app):
     app.deploy(site={"unique": True})
     step, later = app.queue.submit("step"), datetime.now() + 2 * HOUR  # noqa: DTZ005 -- local time
     cases = [
-        EXAMPLES,  # one that is not JSON needs converters in contrib/django/outbox/table.py
+        OPTION_EXAMPLES,  # one that is not JSON needs converters in contrib/django/outbox/table.py
         {"delay": HOUR, "ttl": 60, "timeout_seconds": HOUR, "max_reschedules": 2},
         {"forget_input": "ended"},
         {"delay": 0, "ttl_seconds": Decimal(60), "unique": True, "unique_for": timedelta(0)},
@@ -239,7 +239,7 @@ def test_every_option_of_a_submit_works_on_commit(app):
     def described(task):
         times = (task.available_at, task.expires_at or task.created_at)
         minutes = [round((each - task.created_at) / HOUR, 1) for each in times]
-        names = (*EXAMPLES, "depends_on", "on_dependency_failure", "remembered_seconds")
+        names = (*OPTION_EXAMPLES, "depends_on", "on_dependency_failure", "remembered_seconds")
         return minutes, [getattr(task, name) for name in names]
 
     for number, options in enumerate(cases):

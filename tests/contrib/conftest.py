@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
-
 import django
 import pytest
 
 from buquet.testing import FakeClock
-
-NOON = datetime(2030, 1, 1, 12, tzinfo=UTC)
+from tests.support.values import NOON
 
 django.setup()
 

@@ -24,10 +24,10 @@ from buquet.contrib.django.compat import (
 )
 from buquet.contrib.django.worker import make_worker
 from buquet.testing import FakeClock
-from tests.contrib.conftest import NOON
 from tests.contrib.django_site.settings import BACKEND
 from tests.contrib.django_site.shop import tasks as shop
 from tests.contrib.django_site.shop.tasks import DONE, add, add_later, note
+from tests.support.values import NOON
 
 
 @pytest.fixture(autouse=True)

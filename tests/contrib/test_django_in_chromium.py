@@ -9,9 +9,9 @@ from collections.abc import Iterator
 import pytest
 
 from buquet import Queue, connect
-from tests.contrib.test_samples import running
+from tests.contrib.example_apps import running
 from tests.docs.reading import ROOT, blocks
-from tests.support.chromium import Chromium, chromium
+from tests.support.chromium import Chromium
 
 pytestmark = pytest.mark.long
 
@@ -22,12 +22,6 @@ for name, rights in {"ann": ["view_task", "change_task"], "bob": ["view_task"], 
     user = User.objects.create_user(name, password="a secret", is_staff=True)
     user.user_permissions.set(Permission.objects.filter(codename__in=rights))
 """
-
-
-@pytest.fixture(scope="module")
-def window() -> Iterator[Chromium]:
-    with chromium() as window:
-        yield window
 
 
 @pytest.fixture(scope="module")

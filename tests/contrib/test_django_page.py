@@ -9,13 +9,13 @@ import subprocess
 import sys
 from pathlib import Path
 
-import django
 import pytest
 from django.core.management import call_command
 
 from buquet import TaskStatus, connect
 from buquet.core.model import RUN_AUTHOR_PREFIX
 from tests.docs.reading import ROOT, blocks, shown
+from tests.docs.running import for_this_django
 from tests.support.s3_servers import S3Server
 
 PAGE = ROOT / "docs" / "django.md"
@@ -75,12 +75,3 @@ def test_the_site_of_the_page_does_what_the_page_says(
     with connect(deployed, endpoint_url=moto.endpoint) as queue:
         schedules = {each.name for each in queue.schedules}
         assert schedules == {"shop.tasks.clear_sessions", "shop.tasks.export"}
-
-
-def for_this_django(code: str) -> str:
-    """Change the code of the page as it says that Django 5.2 needs it."""
-    if django.VERSION >= (6, 0):
-        return code
-    return code.replace("from django.tasks", "from django_tasks").replace(
-        '["shop", ', '["shop", "django_tasks", '
-    )

@@ -20,9 +20,9 @@ from buquet.contrib.django.backend import BuquetBackend
 from buquet.contrib.django.worker import make_worker
 from buquet.store.journal import Journal
 from buquet.testing import FakeClock
-from tests.cli.commands.test_workers import claim
 from tests.contrib.django_site.settings import BACKEND
 from tests.contrib.django_site.shop.tasks import DONE, add, note, render, thumbnail
+from tests.support.workers import claim_task
 
 
 @pytest.fixture(autouse=True)
@@ -249,7 +249,7 @@ def test_only_on_a_bucket_a_sweep_waits_before_it_recovers_a_task(
 ) -> None:
     queue.ledger.journal = Journal(queue.store) if is_bucket else None
     task = thumbnail.submit(7, width=80)
-    claim(queue, task.id, lease=timedelta(0))
+    claim_task(queue, task.id, lease=timedelta(0))
     begun = clock.monotonic()
 
     run(*command.split())

@@ -30,10 +30,10 @@ from buquet.contrib.django.compat import (
 from buquet.contrib.django.site import get_queues
 from buquet.contrib.django.worker import make_worker
 from buquet.testing import FakeClock
-from tests.contrib.conftest import NOON
 from tests.contrib.django_site.settings import BACKEND
 from tests.contrib.django_site.shop import tasks as shop
 from tests.contrib.django_site.shop.tasks import DONE, add, add_later, give, look, note, order
+from tests.support.values import NOON
 
 
 def site(clock: FakeClock, queues: list[str] | None = None, **options: Any) -> dict[str, Any]:

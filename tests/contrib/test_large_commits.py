@@ -1,11 +1,10 @@
 """Commits with many calls on a bucket: in Django, through its outbox, and in SQLAlchemy."""
 
-import json
 import logging
 import random
 import threading
 from collections.abc import Callable
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, suppress
 from functools import partial
 from itertools import count
 from types import SimpleNamespace
@@ -33,55 +32,14 @@ from buquet.contrib import sqlalchemy
 from buquet.contrib.django import callbacks, compat, get_queue, queues, submit_on_commit
 from buquet.contrib.django.outbox import backlog, commit, table
 from buquet.errors import StoreUnclear
-from buquet.store import MemoryStore
+from tests.contrib.buckets import ALIASES, WatchedBucket, new_buckets, number_in
 from tests.contrib.django_site.outbox import outbox_installed
 from tests.contrib.django_site.settings import BACKEND
 from tests.contrib.django_site.shop.tasks import add, thumbnail
-from tests.support.bucket import BucketView
-
-ALIASES = ("default", "far")
 
 
 def only(*ways):
     return pytest.mark.parametrize("site", ways, indirect=True)
-
-
-class WatchedBucket(BucketView):
-    """Notes how many commits are under way at once, and lets a test step in before each."""
-
-    def __init__(self, name, clock):
-        super().__init__(MemoryStore(clock=clock))
-        self.bucket = name
-        self.is_bucket = True
-        self.before_commit = lambda _: None
-        self.most_under_way = 0
-        self._under_way = set()
-
-    def commit(self, change):
-        self._under_way.add(change)
-        try:
-            self.most_under_way = max(self.most_under_way, len(self._under_way))
-            self.before_commit(change)
-            return super().commit(change)
-        finally:
-            self._under_way.remove(change)
-
-    def hold_until_under_way(self, numbers):
-        """Let none of the calls with these numbers finish until all of them have started."""
-        barrier = threading.Barrier(len(numbers), timeout=20)
-        unseen = set(numbers)
-
-        def hold(change):
-            if (number := number_in(change)) in unseen:
-                unseen.remove(number)
-                barrier.wait()
-
-        self.before_commit = hold
-
-
-def number_in(change):
-    input = json.loads(change.body)["tasks"][0]["input"]
-    return input["args"][0] if "args" in input else next(iter(input.values()))
 
 
 class Rollback(Exception):
@@ -105,16 +63,6 @@ class SqlAlchemySite:
     def submit(self, number, alias="default", **options):
         call = add.using(backend=alias, **options).prepare(number, 0)
         return sqlalchemy.submit_on_commit(call, session=self.session, queue=get_queue(alias))
-
-
-@contextmanager
-def new_buckets(clock, **options):
-    def connect_to_bucket(bucket):
-        return Queue(WatchedBucket(bucket, clock), doorbell=False, **options)
-
-    tasks = {alias: {"BACKEND": BACKEND, "OPTIONS": {"bucket": alias}} for alias in ALIASES}
-    with patch.object(queues, "connect", connect_to_bucket), override_settings(TASKS=tasks):
-        yield
 
 
 @pytest.fixture(params=["django", "outbox", "sqlalchemy"])

@@ -34,11 +34,6 @@ def spans(exporter: InMemorySpanExporter) -> Spans:
     return lambda: list(exporter.get_finished_spans())
 
 
-@pytest.fixture
-def world() -> World:
-    return World()
-
-
 def make_worker(world: World, handler: Callable[[Any], Any]) -> Worker:
     """A traced worker, as in a process of its own."""
     worker = Worker(world.queue(seed=2), check=False)

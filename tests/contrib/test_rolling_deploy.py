@@ -8,7 +8,7 @@ from importlib.util import find_spec
 import pytest
 
 from buquet import connect
-from tests.contrib.test_samples import Visitor, running
+from tests.contrib.example_apps import Visitor, running
 from tests.docs.reading import ROOT
 from tests.support.helpers import wait_until
 

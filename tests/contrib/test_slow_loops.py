@@ -13,8 +13,8 @@ from buquet.client.submit import slow_loops
 from buquet.contrib.django import get_queue, submit_on_commit
 from buquet.contrib.flask import Buquet
 from buquet.store import MemoryStore
+from tests.contrib.buckets import new_buckets
 from tests.contrib.django_site.outbox import outbox_installed
-from tests.contrib.test_large_commits import new_buckets
 
 ROUND_TRIP = 0.25
 

@@ -35,6 +35,7 @@ from tests.core.making import (
 )
 from tests.fuzz.effort import for_examples
 from tests.support.helpers import change_task
+from tests.support.values import nested
 
 KEY = keys.batch_key(BATCH_ID)
 TEXT = st.text(st.characters(exclude_categories=["Cs"]), max_size=12)
@@ -223,13 +224,6 @@ def test_a_copy_of_a_payload_shares_nothing_with_it() -> None:
 
 def test_the_size_of_a_payload_is_its_size_as_json() -> None:
     assert payload.size({"é": [1, 2.5, None]}, "input") == len('{"é":[1,2.5,null]}'.encode())
-
-
-def nested(levels: int) -> Any:
-    value: Any = 0
-    for _ in range(levels):
-        value = [value]
-    return value
 
 
 def endless() -> Any:

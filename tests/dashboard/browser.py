@@ -11,9 +11,13 @@ from wsgiref.validate import validator
 
 from attrs import define, field, frozen
 
+from buquet import Queue
+from buquet.dashboard import Dashboard
+
 if TYPE_CHECKING:
     from wsgiref.types import WSGIApplication
 
+TOKEN = "a-token"
 HOST = "127.0.0.1:8765"
 LINKS = frozenset({"action", "href", "src"})
 
@@ -121,3 +125,13 @@ class Browser:
         if "Location" in found:
             found["Location"] = urljoin(url, found["Location"])
         return Answer(url, int(answer["status"][:3]), found, sent)
+
+
+def open_page(queue: Queue, path: str) -> Answer:
+    browser = Browser(Dashboard(queue, token=TOKEN, is_local=True))
+    browser.send("GET", f"/?token={TOKEN}")
+    return browser.open(f"/queue{path}")
+
+
+def ids_on(page: Answer) -> list[str]:
+    return [each["value"] for each in page.elements("input") if each.get("name") == "id"]

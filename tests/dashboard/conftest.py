@@ -6,14 +6,7 @@ from buquet import Queue
 from buquet.dashboard import Dashboard
 from buquet.store import MemoryStore
 from buquet.testing import FakeClock
-from tests.dashboard.browser import Browser
-
-TOKEN = "a-token"
-
-
-@pytest.fixture
-def clock() -> FakeClock:
-    return FakeClock()
+from tests.dashboard.browser import TOKEN, Browser
 
 
 @pytest.fixture

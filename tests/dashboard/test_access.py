@@ -11,8 +11,7 @@ import pytest
 from buquet import ConfigurationError, Queue
 from buquet.dashboard import Dashboard, Viewer
 from buquet.dashboard.wsgi import MAX_FORM_BYTES
-from tests.dashboard.browser import HOST, Browser
-from tests.dashboard.conftest import TOKEN
+from tests.dashboard.browser import HOST, TOKEN, Browser
 
 if TYPE_CHECKING:
     from wsgiref.types import StartResponse, WSGIEnvironment

@@ -14,9 +14,8 @@ from buquet.dashboard.snapshot import REFRESH_SECONDS
 from buquet.dashboard.tasks import MAX_STORE_REQUESTS_PER_PAGE
 from buquet.store import MemoryStore
 from buquet.testing import FakeClock, FaultyStore
-from tests.cli.commands.test_workers import TASK, claim, record
-from tests.dashboard.browser import Browser
-from tests.dashboard.conftest import TOKEN
+from tests.dashboard.browser import TOKEN, Browser
+from tests.support.workers import RUNNING_TASK_ID, claim_task, write_heartbeat
 
 PAGES = 50
 
@@ -52,8 +51,8 @@ def open_at_once(browser: Browser, pages: int) -> set[int]:
 def test_fifty_open_pages_cost_as_much_as_one(
     browser: Browser, queue: Queue, store: FaultyStore, clock: FakeClock
 ) -> None:
-    record(queue, names={TASK: "email"})
-    record(queue, id="web-2-1-aaaaaa", names={TASK: "email"})
+    write_heartbeat(queue, names={RUNNING_TASK_ID: "email"})
+    write_heartbeat(queue, id="web-2-1-aaaaaa", names={RUNNING_TASK_ID: "email"})
     spent(store)
 
     for _ in range(6):  # a minute
@@ -70,7 +69,7 @@ def test_a_look_that_costs_much_is_not_taken_again_soon(
     for _ in range(100):
         queue.submit("mail")
     for n in range(100):
-        record(queue, id=f"web-{n}")
+        write_heartbeat(queue, id=f"web-{n}")
     spent(store)
 
     assert browser.open("/queue").status == 200
@@ -126,8 +125,8 @@ def test_the_page_of_a_task_costs_two_reads(
     browser: Browser, queue: Queue, store: FaultyStore
 ) -> None:
     waits, runs = queue.submit("mail"), queue.submit("mail")
-    claim(queue, runs.id)
-    record(queue, running=(runs.id,))
+    claim_task(queue, runs.id)
+    write_heartbeat(queue, running=(runs.id,))
     spent(store)
 
     for task in (waits, runs):

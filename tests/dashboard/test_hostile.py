@@ -12,10 +12,9 @@ import pytest
 from buquet import PermanentError, Queue, Worker
 from buquet.core import transitions
 from buquet.core.records import Ended, Progress
-from tests.cli.commands.test_workers import claim, record
 from tests.dashboard.browser import Answer, Browser
-
-TRICK = '</pre><script>alert(1)</script><img src=x onerror=\'a()\'>" onfocus="b()" \u202e\x1b[2J'
+from tests.support.values import HOSTILE_TEXT
+from tests.support.workers import claim_task, write_heartbeat
 
 ELEMENTS = {
     *("html", "head", "meta", "title", "link", "body", "main", "header", "nav", "section"),
@@ -44,12 +43,12 @@ def test_no_words_of_others_become_part_of_a_page(browser: Browser, queue: Queue
 
     @worker.task("mail", max_retries=0)
     def mail(_: object) -> None:
-        raise PermanentError(TRICK)
+        raise PermanentError(HOSTILE_TEXT)
 
-    failed = queue.submit("mail", {TRICK: TRICK})
+    failed = queue.submit("mail", {HOSTILE_TEXT: HOSTILE_TEXT})
     worker.drain()
     spoilt = queue.submit("mail").id
-    claim(queue, spoilt)
+    claim_task(queue, spoilt)
     error = "Error: x (<img src=x onerror=a>\u202e\x1b[2J:1)"
     queue.ledger.change(
         spoilt,
@@ -57,12 +56,12 @@ def test_no_words_of_others_become_part_of_a_page(browser: Browser, queue: Queue
             batch, facts, partial(transitions.fail, facts=facts, error=error)
         ),
     )
-    waits = queue.submit("pay", TRICK)
-    queue.cancel(waits.id, reason=TRICK, by=TRICK)
-    running = queue.submit("pay", TRICK)
-    progress = {running.id: Progress(7e9, TRICK, queue.now())}
-    record(queue, running=(running.id,), progress=progress)
-    queue.schedules.save("nightly", "pay", TRICK, every=timedelta(hours=1))
+    waits = queue.submit("pay", HOSTILE_TEXT)
+    queue.cancel(waits.id, reason=HOSTILE_TEXT, by=HOSTILE_TEXT)
+    running = queue.submit("pay", HOSTILE_TEXT)
+    progress = {running.id: Progress(7e9, HOSTILE_TEXT, queue.now())}
+    write_heartbeat(queue, running=(running.id,), progress=progress)
+    queue.schedules.save("nightly", "pay", HOSTILE_TEXT, every=timedelta(hours=1))
 
     pages = [
         browser.open(url)
@@ -114,7 +113,7 @@ def test_no_address_becomes_part_of_a_page(browser: Browser, url: str) -> None:
 
 def test_a_report_without_sense_spoils_no_chart(browser: Browser, queue: Queue) -> None:
     now = int(queue.now().timestamp() // 60)
-    record(queue, ended=(Ended(now, 2**62, failed=-5), Ended(now - 1, 1), Ended(2**60, 1)))
+    write_heartbeat(queue, ended=(Ended(now, 2**62, failed=-5), Ended(now - 1, 1), Ended(2**60, 1)))
 
     page = browser.open("/queue")
 

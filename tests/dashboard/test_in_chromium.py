@@ -17,11 +17,11 @@ from buquet.core.records import Progress
 from buquet.dashboard import Dashboard
 from buquet.store import MemoryStore
 from buquet.testing import FakeClock, FaultyStore
-from tests.cli.commands.test_workers import claim, record
-from tests.dashboard.conftest import TOKEN
-from tests.dashboard.test_hostile import TRICK
-from tests.dashboard.test_lists import fail
-from tests.support.chromium import Chromium, chromium
+from tests.dashboard.browser import TOKEN
+from tests.dashboard.failures import fail_tasks
+from tests.support.chromium import Chromium
+from tests.support.values import HOSTILE_TEXT
+from tests.support.workers import claim_task, write_heartbeat
 
 if TYPE_CHECKING:
     from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
@@ -29,12 +29,6 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.long
 
 LONG = "/usr/share/fonts/truetype/" + "very_long_name_" * 12
-
-
-@pytest.fixture(scope="module")
-def window() -> Iterator[Chromium]:
-    with chromium() as window:
-        yield window
 
 
 @frozen
@@ -111,7 +105,7 @@ def test_a_task_is_found_and_changed_in_every_way(site: Site, queue: Queue) -> N
 def test_selected_tasks_and_all_that_fit_are_changed_after_a_question(
     site: Site, queue: Queue
 ) -> None:
-    first, second, third = fail(queue, "a", "b", "c")
+    first, second, third = fail_tasks(queue, "a", "b", "c")
     waits = queue.submit("mail").id
 
     site.open("/queue/tasks?status=failed")
@@ -149,7 +143,7 @@ def test_a_type_is_paused_and_resumed(site: Site, queue: Queue, clock: FakeClock
 
 
 def test_a_double_click_submits_one_task(queue: Queue, window: Chromium) -> None:
-    (failed,) = fail(queue, 1)
+    (failed,) = fail_tasks(queue, 1)
     dashboard, forms, both = Dashboard(queue, token=TOKEN), [], Event()
 
     def slow(environ: WSGIEnvironment, start: StartResponse) -> Iterable[bytes]:
@@ -189,7 +183,7 @@ def test_the_way_back_ticks_no_other_task(site: Site, queue: Queue, clock: FakeC
 
 
 def test_all_is_done_by_keyboard(site: Site, queue: Queue, clock: FakeClock) -> None:
-    fail(queue, LONG)
+    fail_tasks(queue, LONG)
     queue.submit_many([("mail", n) for n in range(25)])
     queue.schedules.save("nightly", "mail", cron="@daily")
     clock.advance(seconds=10)
@@ -218,12 +212,12 @@ def test_all_is_done_by_keyboard(site: Site, queue: Queue, clock: FakeClock) -> 
 def test_every_page_is_readable_on_each_screen_and_breaks_no_rule(
     site: Site, queue: Queue, clock: FakeClock
 ) -> None:
-    failed, hostile = fail(queue, LONG, TRICK)
+    failed, hostile = fail_tasks(queue, LONG, HOSTILE_TEXT)
     waits = queue.submit("shop.invoices." + "render_" * 9, {"path": LONG}, ttl=timedelta(minutes=2))
-    runs = queue.submit("mail", TRICK).id
-    claim(queue, runs)
-    record(queue, running=(runs,), progress={runs: Progress(0.4, LONG, queue.now())})
-    record(queue, id=f"web-{'2' * 60}", running=())
+    runs = queue.submit("mail", HOSTILE_TEXT).id
+    claim_task(queue, runs)
+    write_heartbeat(queue, running=(runs,), progress={runs: Progress(0.4, LONG, queue.now())})
+    write_heartbeat(queue, id=f"web-{'2' * 60}", running=())
     queue.pause("mail")
     queue.schedules.save("nightly", "mail", cron="@daily")
     clock.advance(seconds=10)
@@ -279,8 +273,8 @@ def test_a_page_says_when_the_dashboard_is_gone(queue: Queue, window: Chromium) 
 
 
 def test_a_named_queue_is_seen_paused_and_resumed_after_a_deploy(site: Site, queue: Queue) -> None:
-    record(queue, queue_by_type={"send": "default", "resize": "video"})
-    record(queue, id="new", queue_by_type={"send": "mail"}, started_at=queue.now())
+    write_heartbeat(queue, queue_by_type={"send": "default", "resize": "video"})
+    write_heartbeat(queue, id="new", queue_by_type={"send": "mail"}, started_at=queue.now())
     call = {"task": "shop.greet", "backend": "default", "args": [], "kwargs": {}}
     for task_type, input in (("send", None), ("resize", None), ("django:mail", call)):
         queue.submit(task_type, input)

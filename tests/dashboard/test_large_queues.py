@@ -12,15 +12,13 @@ import pytest
 from buquet import Limit, PermanentError, Queue, TaskStatus, Worker, connect
 from buquet.client.query import candidates, counting, sql
 from buquet.client.query.selection import Selection
-from buquet.dashboard import Dashboard
 from buquet.testing import FakeClock, FaultyStore
-from tests.cli.commands.test_workers import claim
-from tests.dashboard.browser import Answer, Browser
-from tests.dashboard.conftest import TOKEN
+from tests.dashboard.browser import ids_on, open_page
 from tests.released import RELEASES, restore
 from tests.released.snapshots import load
 from tests.support.helpers import shrink_pages
 from tests.support.large_queue import FUNCTIONS, LargeQueue
+from tests.support.workers import claim_task
 
 SIZES = {"ready": 3100, "scheduled": 60, "retrying": 55, "running": 3, "completed": 2100}
 SIZES |= {"failed": 109, "expired": 60, "cancelled": 5, "archived": 1}
@@ -42,16 +40,6 @@ def bucket(large: LargeQueue) -> Queue:
     return Queue(FaultyStore(large.in_memory()))
 
 
-def look(queue: Queue, path: str) -> Answer:
-    browser = Browser(Dashboard(queue, token=TOKEN, is_local=True))
-    browser.send("GET", f"/?token={TOKEN}")
-    return browser.open(f"/queue{path}")
-
-
-def ids_on(page: Answer) -> list[str]:
-    return [each["value"] for each in page.elements("input") if each.get("name") == "id"]
-
-
 def list_of(kind: str) -> str:
     is_waiting = kind in ("scheduled", "retrying")
     return f"/tasks?status=pending&only={kind}" if is_waiting else f"/tasks?status={kind}"
@@ -64,7 +52,7 @@ def test_first_pages_on_sqlite(
 ) -> None:
     monkeypatch.setattr(sql, "SCANNED_ROWS_PER_LOOKUP", cost)
 
-    assert ids_on(look(file, list_of(kind))) == large.ids[kind][:50]
+    assert ids_on(open_page(file, list_of(kind))) == large.ids[kind][:50]
 
 
 @pytest.mark.parametrize("has_worker", [True, False])
@@ -75,7 +63,7 @@ def test_first_pages_on_a_bucket(
     if has_worker:
         bucket.ledger.workers.write(large.heartbeat(), None)
 
-    page = look(bucket, list_of(kind))
+    page = open_page(bucket, list_of(kind))
 
     assert ids_on(page) == large.ids[kind][:50]
     assert "Search further" not in page.text
@@ -109,15 +97,15 @@ def test_an_old_task_is_found_on_sqlite_and_by_searching_further_on_a_bucket(
     old = file.get(large.ids["completed"][900])
     path = f"/tasks?status=completed&input={old.input['args'][0]}%22"
 
-    assert ids_on(look(file, path)) == [old.id]
-    page = look(bucket, path)
+    assert ids_on(open_page(file, path)) == [old.id]
+    page = open_page(bucket, path)
     assert "Nothing yet in the first" in page.text
     (further,) = (each["href"] for each in page.elements("a") if "further=" in each["href"])
-    assert ids_on(look(bucket, further.removeprefix("/queue"))) == [old.id]
+    assert ids_on(open_page(bucket, further.removeprefix("/queue"))) == [old.id]
 
 
 def test_the_overview_is_exact_on_sqlite(file: Queue) -> None:
-    found, page = file.stats(), look(file, "").text
+    found, page = file.stats(), open_page(file, "").text
     backlog = found.unfinished["django:default"]
 
     assert (backlog.ready, backlog.scheduled, backlog.retrying, found.running) == (3100, 115, 55, 3)
@@ -132,14 +120,14 @@ def test_the_overview_of_a_bucket_marks_estimates(
 ) -> None:
     bucket.ledger.workers.write(large.heartbeat(), None)
 
-    page = look(bucket, "").text
+    page = open_page(bucket, "").text
 
     assert len(bucket.store.calls) <= 150
     assert "Ready ~3,100 " in page
     assert "Failed ~1" in page
     assert "Expired 60 " in page
     monkeypatch.setattr(counting, "QUICK_COUNT_DUE_KEYS", 1000)
-    assert "+ oldest" in look(bucket, "").text
+    assert "+ oldest" in open_page(bucket, "").text
     assert bucket.stats().unfinished["django:default"].ready == 3100
 
 
@@ -164,7 +152,7 @@ def test_sql_counts_what_reading_every_batch_counts(
             given = [(kind, each, options()) for each in range(chance.choice([1, 1, 2, 11]))]
             first = queue.submit_many(given, priority=priority)[0]
             queue.submit(kind, number, unique=str(number), **options())
-            chance.choice([queue.cancel, lambda each: claim(queue, each), str, str])(first.id)
+            chance.choice([queue.cancel, lambda each: claim_task(queue, each), str, str])(first.id)
             queue.submit_many([("last", 1, {"depends_on": first}), ("last", 2)][: number % 3])
             clock.advance(2)
         worker.drain()
@@ -197,11 +185,11 @@ def test_a_list_says_when_it_has_seen_only_some_keys(
 ) -> None:
     monkeypatch.setattr(candidates, "READ_SHARE_OF_BUDGET", 0.99)
 
-    page = look(bucket, "/tasks?status=completed")
+    page = open_page(bucket, "/tasks?status=completed")
 
     assert len(ids_on(page)) == 50
     assert "Only part of this queue was searched" in page.text
-    further = look(bucket, "/tasks?status=completed&further=1")
+    further = open_page(bucket, "/tasks?status=completed&further=1")
     assert ids_on(further) == large.ids["completed"][:50]
 
 
@@ -224,7 +212,7 @@ def test_tasks_that_were_just_submitted_do_not_hide_scheduled_ones(
     for _ in range(100):
         bucket.submit("mail")
 
-    assert ids_on(look(bucket, list_of("scheduled"))) == large.ids["scheduled"][:50]
+    assert ids_on(open_page(bucket, list_of("scheduled"))) == large.ids["scheduled"][:50]
 
 
 def test_sqlite_skips_newer_batches_without_reading_them(large: LargeQueue, file: Queue) -> None:

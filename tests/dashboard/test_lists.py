@@ -8,13 +8,13 @@ from urllib.parse import urljoin
 
 import pytest
 
-from buquet import PermanentError, Queue, Worker
+from buquet import Queue
 from buquet.dashboard import Dashboard, changes, tasks
 from buquet.dashboard.tasks import TASKS_PER_PAGE
 from buquet.testing import FakeClock
-from tests.cli.commands.test_workers import claim
-from tests.dashboard.browser import Answer, Browser
-from tests.dashboard.conftest import TOKEN
+from tests.dashboard.browser import TOKEN, Answer, Browser
+from tests.dashboard.failures import fail_tasks
+from tests.support.workers import claim_task
 
 
 def shown(page: Answer) -> list[str]:
@@ -28,21 +28,8 @@ def fields(page: Answer) -> list[tuple[str, str]]:
     return re.findall(r'name="(\w+)" value="([^"]*)"', form)
 
 
-def fail(queue: Queue, *inputs: object) -> list[str]:
-    """Have tasks fail, one by one."""
-    worker = Worker(queue, check=False)
-
-    @worker.task("mail", max_retries=0)
-    def mail(input: object) -> None:
-        raise PermanentError(f"refused {input}")
-
-    ids = [queue.submit("mail", each).id for each in inputs]
-    worker.drain()
-    return ids
-
-
 def test_tasks_are_found_by_each_filter(browser: Browser, queue: Queue, clock: FakeClock) -> None:
-    first, second = fail(queue, "ann", "bob")
+    first, second = fail_tasks(queue, "ann", "bob")
     clock.advance(hours=1)
     pay = queue.submit("shop.pay").id
 
@@ -69,7 +56,7 @@ def test_a_filter_without_sense_is_explained_beside_it(browser: Browser) -> None
 
 
 def test_another_status_keeps_the_other_filters(browser: Browser, queue: Queue) -> None:
-    fail(queue, "ann", "bob")
+    fail_tasks(queue, "ann", "bob")
     queue.submit("mail", "ann")
 
     page = browser.open("/queue/tasks?input=ann&sort=Attempt&page=2")
@@ -99,7 +86,7 @@ def test_tasks_are_sorted_by_a_column_over_all_pages(
 
 
 def test_tasks_without_an_attempt_are_those_with_the_fewest(browser: Browser, queue: Queue) -> None:
-    (failed,) = fail(queue, 1)
+    (failed,) = fail_tasks(queue, 1)
     waits = queue.submit("mail").id
 
     assert shown(browser.open("/queue/tasks?sort=Attempt")) == [waits, failed]
@@ -152,7 +139,7 @@ def test_selected_tasks_are_changed_after_a_confirmation(browser: Browser, queue
 def test_all_that_fit_the_filters_are_changed_after_a_confirmation(
     browser: Browser, queue: Queue
 ) -> None:
-    first, second, other = fail(queue, "ann at a", "bob at a", "eve at b")
+    first, second, other = fail_tasks(queue, "ann at a", "bob at a", "eve at b")
 
     asked = browser.open("/queue/change?which=all&error=at a&do=replay")
     assert "Replay 2 tasks? Tasks run again, under the same ids." in asked.text
@@ -188,7 +175,7 @@ def test_what_comes_after_the_confirmation_is_not_changed_by_it(
     asked = browser.open("/queue/change?which=all&do=cancel&type=mail")
     clock.advance(minutes=1)
     later = queue.submit("mail").id
-    claim(queue, runs)
+    claim_task(queue, runs)
 
     assert "1 task cancelled" in browser.post("/queue/change", fields(asked)).text
     assert [queue.get(each).status for each in (seen, later, runs)] == [
@@ -199,7 +186,7 @@ def test_what_comes_after_the_confirmation_is_not_changed_by_it(
 
 
 def test_only_changes_that_can_be_made_are_offered(browser: Browser, queue: Queue) -> None:
-    fail(queue, 1)
+    fail_tasks(queue, 1)
 
     def offered(url: str) -> set[str]:
         return {each["value"] for each in browser.open(url).elements("button") if "value" in each}
@@ -230,7 +217,7 @@ def test_what_takes_too_long_goes_on_with_another_click(
 ) -> None:
     monkeypatch.setattr(changes, "TASKS_PER_CHUNK", 2)
     monkeypatch.setattr(changes, "MAX_BULK_CHANGE_SECONDS", 0.0)
-    fail(queue, 1, 2, 3)
+    fail_tasks(queue, 1, 2, 3)
     form = [("which", "all"), ("do", "resubmit")]
 
     first = browser.post("/queue/change", form)
@@ -244,8 +231,8 @@ def test_what_takes_too_long_goes_on_with_another_click(
 
 
 def test_of_many_it_says_which_could_not_be_changed(browser: Browser, queue: Queue) -> None:
-    failed, waits, runs = *fail(queue, 1), queue.submit("mail").id, queue.submit("mail").id
-    claim(queue, runs)
+    failed, waits, runs = *fail_tasks(queue, 1), queue.submit("mail").id, queue.submit("mail").id
+    claim_task(queue, runs)
     form = [("id", failed), ("id", waits), ("id", runs), ("do", "cancel")]
 
     text = browser.post("/queue/change", form).text
@@ -275,7 +262,7 @@ def test_a_form_without_sense_is_explained(
 
 
 def test_a_change_that_a_task_does_not_allow_is_explained(browser: Browser, queue: Queue) -> None:
-    (failed,) = fail(queue, 1)
+    (failed,) = fail_tasks(queue, 1)
 
     page = browser.post("/queue/change", [("id", failed), ("do", "cancel")])
 
@@ -369,7 +356,7 @@ def test_several_queues_are_shown_side_by_side(queue: Queue) -> None:
 def test_continue_keeps_the_deadline_and_does_the_rest(browser, queue, monkeypatch, action, which):
     monkeypatch.setattr(changes, "TASKS_PER_CHUNK", 2)
     monkeypatch.setattr(changes, "MAX_BULK_CHANGE_SECONDS", 0.0)
-    ids = [("id", each) for each in fail(queue, 1, 2, 3)]
+    ids = [("id", each) for each in fail_tasks(queue, 1, 2, 3)]
 
     first = browser.post("/queue/change", [("which", which), ("do", action), ("ttl", "1h"), *ids])
     browser.post("/queue/change", fields(first))

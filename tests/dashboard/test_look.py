@@ -9,7 +9,7 @@ import pytest
 from buquet import Queue
 from buquet.dashboard.wsgi import STATIC_FILES
 from tests.dashboard.browser import Browser
-from tests.dashboard.test_lists import fail
+from tests.dashboard.failures import fail_tasks
 
 WORDS = ("ink", "quiet", "link", "good", "bad", "late", "wait", "busy")
 
@@ -42,7 +42,7 @@ def test_all_words_stand_out_from_what_is_behind_them(scheme: int) -> None:
 def test_every_control_has_a_name_and_is_reached_by_keyboard(
     browser: Browser, queue: Queue
 ) -> None:
-    (failed,) = fail(queue, 1)
+    (failed,) = fail_tasks(queue, 1)
     queue.submit("mail")
     queue.schedules.save("nightly", "mail", cron="@daily")
 

@@ -15,8 +15,8 @@ from buquet.core.records import Ended
 from buquet.dashboard import Dashboard, Viewer
 from buquet.dashboard.widgets import short_id
 from buquet.testing import FakeClock, FaultyStore
-from tests.cli.commands.test_workers import record
 from tests.dashboard.browser import Browser
+from tests.support.workers import write_heartbeat
 
 HOUR = timedelta(hours=1)
 
@@ -80,7 +80,7 @@ def test_a_list_has_times_and_reasons(browser: Browser, queue: Queue, clock: Fak
 
 
 def test_the_overview_names_the_types_that_nobody_serves(browser: Browser, queue: Queue) -> None:
-    record(queue, task_types=("mail",))
+    write_heartbeat(queue, task_types=("mail",))
     queue.submit_many([("mail", None), ("fax", None)])
 
     assert "No running worker has a handler for fax." in browser.open("/queue").text
@@ -162,7 +162,7 @@ def test_a_deadline_is_near_only_once_its_task_is_due(browser, queue, clock):
 
 def test_running_tasks_have_names_also_if_their_worker_reports_none(browser, queue):
     ids = tuple(queue.submit(f"job{number}").id for number in range(30))
-    old = record(queue, id="old", running=ids)
+    old = write_heartbeat(queue, id="old", running=ids)
     store = FaultyStore(queue.store)
     inspector = Queue(store).inspector
 
@@ -176,7 +176,7 @@ def test_running_tasks_have_names_also_if_their_worker_reports_none(browser, que
 
 
 def test_the_overview_says_what_its_chart_and_a_pause_cover(browser: Browser, queue: Queue) -> None:
-    record(queue, ended=(Ended(minute_of(queue.now()), failed=2),))
+    write_heartbeat(queue, ended=(Ended(minute_of(queue.now()), failed=2),))
     queue.pause(queue_name="mail")
 
     text = browser.open("/queue").text
@@ -236,7 +236,9 @@ def test_on_sqlite_the_chart_counts_stored_tasks(tmp_path, clock):
         browser = Browser(Dashboard(queue, viewer=lambda _: Viewer("ann")))
         assert "3 completed 2 failed 1 expired" in browser.open("/queue").text
 
-        record(queue, ended=(Ended(minute_of(queue.now()), 5),))  # four of them were pruned
+        write_heartbeat(
+            queue, ended=(Ended(minute_of(queue.now()), 5),)
+        )  # four of them were pruned
         run(0, 1, then_minutes=45)
         assert "7 completed 2 failed 1 expired" in browser.open("/queue").text
 

@@ -11,8 +11,8 @@ from buquet.core.keys import minute_of
 from buquet.core.records import Ended
 from buquet.ledger.payloads import MAX_INLINE_BYTES
 from buquet.testing import FakeClock
-from tests.cli.commands.test_workers import claim, record
 from tests.dashboard.browser import Answer, Browser
+from tests.support.workers import claim_task, write_heartbeat
 
 
 def cell(row: str, name: str) -> str:
@@ -22,7 +22,7 @@ def cell(row: str, name: str) -> str:
 
 def test_the_overview_shows_what_waits_and_runs_by_type(browser: Browser, queue: Queue) -> None:
     queue.submit("mail")
-    claim(queue, queue.submit("pay").id)
+    claim_task(queue, queue.submit("pay").id)
     queue.submit_many([("pay", n) for n in range(3)])
 
     (_, mail, pay) = browser.open("/").html.split("<tr>")[1:]
@@ -52,7 +52,7 @@ def test_the_overview_sums_up_all_types_and_warns_if_nobody_works(
     assert "Ready 1,201 oldest: now Deadline near 1 within 5 minutes Running 0" in page
     assert "no worker is alive" in page
 
-    record(queue)
+    write_heartbeat(queue)
     clock.advance(seconds=10)
     page = browser.open("/queue").text
     assert "Running 0 on 1 worker" in page
@@ -86,7 +86,7 @@ def test_the_overview_is_sorted_by_the_column_that_people_click(
     browser: Browser, queue: Queue
 ) -> None:
     queue.submit_many([(each, None) for each in ("mail", "pay", "pay", "scan", "scan", "scan")])
-    claim(queue, queue.submit("mail").id)
+    claim_task(queue, queue.submit("mail").id)
 
     def types(page: Answer) -> list[str]:
         return re.findall(r'data-label="Type"><div><a[^>]*>(\w+)', page.html)
@@ -125,8 +125,8 @@ def test_the_overview_shows_workers_and_the_progress_of_their_tasks(
     browser: Browser, queue: Queue
 ) -> None:
     task = queue.submit("mail")
-    claim(queue, task.id)
-    record(queue, running=(task.id,))
+    claim_task(queue, task.id)
+    write_heartbeat(queue, running=(task.id,))
 
     page = browser.open("/queue")
 
@@ -176,12 +176,12 @@ def test_the_chart_keeps_what_workers_have_ended_that_have_stopped_since(
     browser: Browser, queue: Queue, clock: FakeClock
 ) -> None:
     now = minute_of(queue.now())
-    record(queue, ended=(Ended(now, 7, failed=2), Ended(now - 60, 100)))
+    write_heartbeat(queue, ended=(Ended(now, 7, failed=2), Ended(now - 60, 100)))
     assert "7 completed 2 failed 0 expired" in browser.open("/queue").text
 
     queue.ledger.workers.forget("web-1-4711-3eaf65")
     clock.advance(minutes=1)
-    record(queue, id="web-2-1-aaaaaa", ended=(Ended(now + 1, 10),))
+    write_heartbeat(queue, id="web-2-1-aaaaaa", ended=(Ended(now + 1, 10),))
     assert "17 completed 2 failed 0 expired" in browser.open("/queue").text
 
     clock.advance(minutes=60)

@@ -7,15 +7,14 @@ import pytest
 from buquet import Queue, Sweeper
 from buquet.dashboard import report, tasks
 from buquet.testing import FakeClock, FaultyStore
-from tests.dashboard.browser import Browser
-from tests.dashboard.test_large_queues import ids_on, look
-from tests.dashboard.test_lists import fail
+from tests.dashboard.browser import Browser, ids_on, open_page
+from tests.dashboard.failures import fail_tasks
 from tests.support.large_queue import LargeQueue
 
 
 def test_the_page_sums_up_what_matches(browser: Browser, queue: Queue) -> None:
     queue.submit("pay", ttl_seconds=0)
-    fail(queue, "a", "b")
+    fail_tasks(queue, "a", "b")
     Sweeper(queue).sweep_once()
 
     page = browser.open("/queue/report?since=7d")
@@ -36,11 +35,11 @@ def test_the_page_sums_up_what_matches(browser: Browser, queue: Queue) -> None:
 def test_the_page_stays_within_its_requests_and_says_so(clock: FakeClock) -> None:
     queue = Queue(FaultyStore(LargeQueue.of(clock.now(), completed=600).in_memory()))
 
-    page = look(queue, "/report")
+    page = open_page(queue, "/report")
 
     assert len(queue.store.calls) <= tasks.MAX_STORE_REQUESTS_PER_PAGE
     assert "covers only a part of the queue: 498 tasks. Search further" in page.text
-    assert "only a part" not in look(queue, "/report?further=1").text
+    assert "only a part" not in open_page(queue, "/report?further=1").text
 
 
 def test_the_page_stops_after_many_tasks(

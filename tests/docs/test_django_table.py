@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 from django.core.management import call_command
 
-from tests.contrib.test_django_page import for_this_django
 from tests.docs.reading import ROOT, blocks
+from tests.docs.running import for_this_django
 
 SETTINGS = """
 INSTALLED_APPS += ["shop", "buquet.contrib.django"]

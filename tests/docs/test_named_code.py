@@ -15,8 +15,8 @@ from typing import Any
 import pytest
 
 import buquet
+from tests.docs.attributes import ATTRIBUTES
 from tests.docs.reading import ROOT, name_of, prose
-from tests.docs.test_names import OURS
 
 ARCHITECTURE = ROOT / "docs" / "internals" / "architecture.md"
 PAGES = [ARCHITECTURE, ROOT / "docs" / "internals" / "protocol.md"]
@@ -73,7 +73,7 @@ def owners() -> dict[str, list[Any]]:
             found[each.name.rpartition(".")[2]].append(module)
             for name, kind in inspect.getmembers(module, inspect.isclass):
                 found[name].append(kind)
-    return {name: kinds for name, kinds in found.items() if name not in OURS}
+    return {name: kinds for name, kinds in found.items() if name not in ATTRIBUTES}
 
 
 def _has(owner: Any, name: str) -> bool:

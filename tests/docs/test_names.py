@@ -13,7 +13,6 @@ from typing import Any
 
 import pytest
 import yaml
-from attrs import fields
 from botocore.configprovider import BOTOCORE_DEFAUT_SESSION_VARIABLES
 from typer.main import get_command
 from typer.testing import CliRunner
@@ -24,8 +23,6 @@ from buquet import (
     RescheduleError,
     RetryPolicy,
     Sweeper,
-    Task,
-    TaskContext,
     Worker,
     connect,
 )
@@ -44,6 +41,7 @@ from buquet.store.memory import MemoryStore
 from buquet.store.s3 import S3Store
 from buquet.testing.sandbox import TEST_STORE_VARIABLE
 from tests.cli.command_tree import commands_of
+from tests.docs.attributes import ATTRIBUTES
 from tests.docs.reading import DOCUMENTS, README, ROOT, blocks, languages, name_of
 
 
@@ -51,14 +49,6 @@ def keywords(function: Callable[..., object]) -> set[str]:
     """The names of its arguments."""
     return set(inspect.signature(function).parameters)
 
-
-OURS = {
-    "queue": {*dir(Queue), "schedules", "db"},
-    "worker": set(dir(Worker)) | {"settings"},
-    "context": set(dir(TaskContext)),
-    "task": set(dir(Task)) | {each.name for each in fields(Task)},
-}
-"""The attributes of the objects that the documents call by these names; `queue.db` is a file."""
 
 COMMANDS: dict[str, Any] = get_command(app).commands  # type: ignore[attr-defined]
 
@@ -128,7 +118,7 @@ def code(path: Path) -> str:
 def test_attributes_that_are_named_exist(path: Path) -> None:
     named = ATTRIBUTE.findall(code(path))
 
-    assert [f"{what}.{name}" for what, name in named if name not in OURS[what]] == []
+    assert [f"{what}.{name}" for what, name in named if name not in ATTRIBUTES[what]] == []
 
 
 @pytest.mark.parametrize("path", CURRENT, ids=name_of)

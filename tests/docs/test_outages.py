@@ -7,10 +7,10 @@ import pytest
 import yaml
 
 from buquet import PermanentError, RetryPolicy, Worker, connect
+from tests.docs.one_machine import PAGE as ONE_MACHINE
+from tests.docs.one_machine import Machine, add_the_code_of_the_page
 from tests.docs.reading import ROOT, blocks, python_under
-from tests.docs.test_one_machine import PAGE as ONE_MACHINE
-from tests.docs.test_one_machine import Machine, add_the_code_of_the_page
-from tests.docs.test_shell_examples import run_block
+from tests.docs.running import run_block
 from tests.integration.processes import await_true
 from tests.support.mail_server import MailServer
 

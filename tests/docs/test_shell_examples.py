@@ -1,36 +1,14 @@
 """The shell examples of the pages on the command line and on SQLite run."""
 
-import os
-import subprocess
-import sys
-from pathlib import Path
-
 import pytest
 
 from buquet import connect
 from tests.docs.reading import ROOT, blocks
+from tests.docs.running import run_block
 from tests.docs.terminals import Terminals
 
 CLI = ROOT / "docs" / "cli.md"
 SQLITE = ROOT / "docs" / "sqlite.md"
-
-
-def run_block(page, part, folder):
-    """Run the one `sh` block of a page that contains `part`."""
-    (commands,) = [each for each in blocks(page, "sh") if part in each]
-    path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
-    ours = {"PATH": path, "PYTHONPATH": str(ROOT), "BUQUET_URL": "sqlite:///queue.db"}
-    run = subprocess.run(
-        ["bash", "-euo", "pipefail", "-c", commands],
-        cwd=folder,
-        env=os.environ | ours,
-        capture_output=True,
-        text=True,
-        check=False,
-        timeout=120,
-    )
-    assert run.returncode == 0, run.stderr
-    return run.stdout
 
 
 def test_the_first_commands_show_what_the_page_does(tmp_path):

@@ -14,51 +14,15 @@ from buquet.events import metrics
 from buquet.ledger.lock import Lock
 from buquet.store import Change, Conflict
 from buquet.testing import FakeClock, FaultyStore
-from tests.support.helpers import World
-from tests.sweeper.test_sweeper import write_record
-
-
-def sample(name: str, task_type: str, **labels: str) -> float:
-    return REGISTRY.get_sample_value(f"buquet_{name}", {"task_type": task_type} | labels) or 0
-
-
-EVENTS = (
-    "submitted", "claimed", "completed", "failed", "retried", "rescheduled", "released",
-    "recovered", "expired", "cancelled", "replayed",
-)  # fmt: skip
-
-
-class Meter:
-    """What the counters of a task type have gone up by since it was made."""
-
-    def __init__(self, task_type: str) -> None:
-        self._task_type = task_type
-        self._before = self._read()
-
-    def _read(self) -> dict[str, float]:
-        return {name: sample(f"tasks_{name}_total", self._task_type) for name in EVENTS}
-
-    def changes(self) -> dict[str, float]:
-        gone_up = {name: value - self._before[name] for name, value in self._read().items()}
-        return {name: value for name, value in gone_up.items() if value}
-
-
-@pytest.fixture
-def world() -> World:
-    return World()
+from tests.support.helpers import World, raising
+from tests.support.leases import write_record
+from tests.support.metrics import Meter, sample
 
 
 def drain(queue: Queue, handler: Callable[..., Any], task_type: str = "ok") -> None:
     worker = Worker(queue, check=False)
     worker.task(task_type)(handler)
     worker.drain()
-
-
-def raising(error: Exception) -> Callable[[Any], None]:
-    def handler(input: Any) -> None:
-        raise error
-
-    return handler
 
 
 def test_counters_follow_a_task_through_its_life(world: World) -> None:

@@ -26,6 +26,10 @@ from tests.simulation.engine import Process, SimClock
 from tests.simulation.run import simulated
 from tests.support.bucket import MemoryBucket
 
+POLL_MAX = 5
+CLAIM = 0.2
+"""Seconds for the requests of a poll and a claim."""
+
 PRICES = {"put": 5e-6, "list": 5e-6, "get": 4e-7}
 MONTH = 30 * 86400
 

@@ -1,12 +1,16 @@
 """What a long backlog costs a worker in work of its own, and that saving it changes no order."""
 
+import math
 from collections import Counter
 from datetime import timedelta
+from unittest import mock
 
 import pytest
 
 from buquet.worker.scheduler.backlog import ready_queue, table
+from tests.simulation.faults.planting import altered, with_altered
 from tests.simulation.run import run_seed
+from tests.support.planted_faults import QUEUE, caught
 
 
 def places(queue):
@@ -79,3 +83,29 @@ def test_scans_do_not_place_a_backlog_again(fleet, monkeypatch):
 
     assert fleet.calls["list"] > 10
     assert len(pushed) < 2 * 300
+
+
+def _whatever_the_deadline(remove_reorderable, queue, now):
+    with mock.patch.object(ready_queue, "DEADLINE_RISK_MARGIN_SECONDS", -math.inf):
+        remove_reorderable(altered(queue, "_latest_deadline_at_risk", {}), now)
+
+
+PLANTED_FAULTS = [
+    caught(
+        "a batch keeps its place as its deadline nears",
+        f"{QUEUE}.ReadyQueue.remove_reorderable",
+        _whatever_the_deadline,
+        test_kept_places_are_right_as_deadlines_near_and_a_peer_is_stuck,
+    ),
+    caught(
+        "a batch keeps its place when it is overtaken",
+        f"{QUEUE}.ReadyQueue.remove_reorderable",
+        with_altered("_reached_due_times", [{}]),
+        test_kept_places_are_right_as_deadlines_near_and_a_peer_is_stuck,
+    ),
+]
+
+
+@pytest.mark.parametrize("fault", PLANTED_FAULTS)
+def test_a_planted_fault_is_found(request, fault):
+    fault.assert_fails_its_test(request)

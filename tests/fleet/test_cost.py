@@ -8,6 +8,8 @@ from datetime import timedelta
 import pytest
 
 from tests.fleet.fleet import PRICES, measure, without_journal
+from tests.simulation.faults.planting import returns, with_altered
+from tests.support.planted_faults import ROSTER, SCANS, TABLE, caught
 
 LONG, HEAVY = pytest.mark.long, pytest.mark.heavy
 
@@ -103,3 +105,40 @@ def test_nobody_reads_a_task_before_it_is_due(fleet):
     assert not any(task in key for key in requests)
     fleet.run(0.3)
     assert task in fleet.waits
+
+
+PLANTED_FAULTS = [
+    caught(
+        "all workers poll in the same turn",
+        f"{ROSTER}.FleetPosition.next_turn_to_poll",
+        with_altered("rank", 0),
+        test_steady_traffic_costs_the_same_for_any_fleet,
+        workers=4,
+        rate=5,
+    ),
+    caught(
+        "each worker owns every batch",
+        f"{ROSTER}.FleetPosition.owns",
+        returns(True),
+        test_workers_divide_a_backlog,
+    ),
+    caught(
+        "claims give no hints",
+        f"{TABLE}.claim_hints",
+        returns(""),
+        test_steady_traffic_costs_the_same_for_any_fleet,
+        workers=16,
+        takes=8,
+    ),
+    caught(
+        "every worker wakes for a delayed task",
+        f"{SCANS}._parse",
+        with_altered("_is_remote", False),
+        test_not_everybody_wakes_for_a_delayed_task,
+    ),
+]
+
+
+@pytest.mark.parametrize("fault", PLANTED_FAULTS)
+def test_a_planted_fault_is_found(request, fault):
+    fault.assert_fails_its_test(request)

@@ -1,13 +1,15 @@
 """How soon a quiet fleet starts a task, with rings and without, and what that costs."""
 
+import math
 from datetime import timedelta
 
 import pytest
 
 from buquet import Queue, RetryPolicy
-from tests.fleet.fleet import PRICES, measure
-from tests.fleet.test_order import CLAIM, POLL_MAX
+from tests.fleet.fleet import CLAIM, POLL_MAX, PRICES, measure
+from tests.simulation.faults.planting import returns
 from tests.support.marks import heavy
+from tests.support.planted_faults import RINGS, caught
 
 LONG = pytest.mark.long
 DAY = 86400
@@ -209,3 +211,52 @@ def test_a_worker_that_has_just_had_work_is_quicker_than_an_idle_one(quiet, poll
     fleet.run(pause + CLAIM)
 
     assert task in fleet.waits
+
+
+PLANTED_FAULTS = [
+    caught(
+        "an idle worker does not rely on the doorbell",
+        f"{RINGS}.Rings.covered_until",
+        returns(math.inf),
+        test_an_idle_month,
+        workers=4,
+    ),
+    caught(
+        "no poll after a cover's end",
+        f"{RINGS}.Rings.covered_until",
+        returns(0.0),
+        test_a_covered_task_starts_when_the_cover_ends,
+    ),
+    caught(
+        "no ring covers later entries",
+        "core.doorbell.MAX_COVER_SECONDS",
+        0,
+        test_rings_cost_a_busy_queue_next_to_nothing,
+    ),
+    caught(
+        "each ring on a busy queue makes all workers poll",
+        f"{RINGS}.RINGING_UNTIL_BUSY_SECONDS",
+        math.inf,
+        test_steady_traffic_of_producers_that_do_not_ring_or_cannot_read,
+        workers=4,
+        producer={"denied": ["get"]},
+    ),
+    caught(
+        "a denied ring is repeated",
+        "ledger.doorbell.PAUSE_AFTER_REFUSAL_SECONDS",
+        0,
+        test_steady_traffic_of_producers_that_do_not_ring_or_cannot_read,
+        producer={"denied": ["get", "put"], "producers": 16},
+    ),
+    caught(
+        "a delayed task is left to a peer that has not heard of it",
+        f"{RINGS}.Rings.is_silent_since",
+        returns(False),
+        test_the_worker_on_watch_rings_for_a_delayed_task_that_it_leaves_to_a_peer,
+    ),
+]
+
+
+@pytest.mark.parametrize("fault", PLANTED_FAULTS)
+def test_a_planted_fault_is_found(request, fault):
+    fault.assert_fails_its_test(request)

@@ -9,7 +9,9 @@ import pytest
 from buquet import RetryableError, Sweeper
 from buquet.client.submit import build, insert
 from buquet.core.codec import decode_batch
-from tests.fleet.test_order import POLL_MAX
+from tests.fleet.fleet import POLL_MAX
+from tests.simulation.faults.planting import returns
+from tests.support.planted_faults import ROSTER, caught
 
 LONG, HEAVY = pytest.mark.long, pytest.mark.heavy
 
@@ -354,3 +356,35 @@ def test_the_deadline_of_a_task_that_has_ended_costs_no_read(fleet):
 
     assert "ready/" in keys
     assert not any(task in key for key in keys)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("test", "arguments"),
+    [
+        (test_whatever_a_task_waits_for, (1,)),
+    ],
+)
+def test_deadlines_hold_with_fair(fair_fleet, test, arguments):
+    test(fair_fleet, *arguments)
+
+
+PLANTED_FAULTS = [
+    caught(
+        "all workers expire a batch at the same time",
+        f"{ROSTER}.Roster.expiry_rank",
+        returns(0),
+        test_many_that_expire_together_delay_no_start_and_are_written_once,
+    ),
+    caught(
+        "the deadlines of entries that are gone are kept",
+        "worker.scheduler.finding.deadlines.Deadlines.remove_unlisted",
+        returns(None),
+        test_the_deadline_of_a_task_that_has_ended_costs_no_read,
+    ),
+]
+
+
+@pytest.mark.parametrize("fault", PLANTED_FAULTS)
+def test_a_planted_fault_is_found(request, fault):
+    fault.assert_fails_its_test(request)

@@ -5,7 +5,7 @@ import pytest
 from buquet import Limit, Queue, Sweeper, Worker
 from buquet.core import timing
 from tests.fleet.fleet import new_fleet
-from tests.fleet.test_shared_limits import Limited
+from tests.fleet.limits import Limited
 from tests.simulation.engine import Process
 
 

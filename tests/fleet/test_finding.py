@@ -1,13 +1,16 @@
 """A free worker finds a task within `poll_max`, whatever its peers and the index do."""
 
+import math
 from datetime import timedelta
 
 import pytest
 
 from buquet import StoreUnavailable, Sweeper
-from buquet.core import keys
+from buquet.core import index, keys
 from buquet.worker.scheduler.backlog.table import Table, _hash_entry_key
-from tests.fleet.test_order import CLAIM, POLL_MAX
+from tests.fleet.fleet import CLAIM, POLL_MAX
+from tests.simulation.faults.planting import with_altered
+from tests.support.planted_faults import SCANS, TABLE, caught
 
 
 @pytest.mark.parametrize(
@@ -126,3 +129,47 @@ def test_a_replay_in_a_batch_that_the_worker_holds(fleet):
     fleet.run(POLL_MAX + CLAIM)
 
     assert task in fleet.waits
+
+
+def _for_ever(apply_claim_hints, table, hints, now, until):
+    apply_claim_hints(table, hints, now, math.inf)
+
+
+def _as_already_held(read, context, candidate, *rest, **options):
+    if held := context.batches.get(candidate.entry.batch_id):
+        candidate = candidate._replace(entry=index.entry_of(held.batch))
+    return read(context, candidate, *rest, **options)
+
+
+PLANTED_FAULTS = [
+    caught(
+        "a long backlog is never reviewed",
+        f"{SCANS}.due_at",
+        with_altered("has_long_backlog", False),
+        test_a_slow_submit_is_found_beside_a_backlog_of_others,
+    ),
+    caught(
+        "scans run in the poll loop",
+        "worker.run.threads.Threads.start_scan",
+        lambda _original, threads, scan: scan(),
+        test_recent_tasks_run_whatever_becomes_of_the_look_back,
+        seconds=25,
+    ),
+    caught(
+        "a batch that is held is not read again for a new entry",
+        "worker.claim.read._read_claimable_batch",
+        _as_already_held,
+        test_a_replay_in_a_batch_that_the_worker_holds,
+    ),
+    caught(
+        "a hint is believed for ever",
+        f"{TABLE}.apply_claim_hints",
+        _for_ever,
+        test_a_wrong_hint_delays_a_task_by_half_a_lease_at_most,
+    ),
+]
+
+
+@pytest.mark.parametrize("fault", PLANTED_FAULTS)
+def test_a_planted_fault_is_found(request, fault):
+    fault.assert_fails_its_test(request)

@@ -8,8 +8,8 @@ from attrs import evolve
 
 from buquet import StoreUnavailable
 from buquet.core.keys import DOORBELL
-from tests.fleet.fleet import measure
-from tests.fleet.test_order import CLAIM, POLL_MAX
+from tests.fleet.fleet import CLAIM, POLL_MAX, measure
+from tests.support.planted_faults import ROSTER, caught
 
 LONG = pytest.mark.long
 
@@ -153,3 +153,44 @@ def test_steady_traffic_without_rings_is_prompt_and_cheap(workers):
 
     assert found["p50"] <= 0.6
     assert found["million"] <= 21
+
+
+def _with_peers_taken_for(**fields):
+    def watches(real, own, task_type, others):
+        return real(own, task_type, [evolve(each, **fields) for each in others])
+
+    return watches
+
+
+PLANTED_FAULTS = [
+    caught(
+        "workers of other types are relied on",
+        f"{ROSTER}._watches",
+        _with_peers_taken_for(task_types=("a", "b", "c", "rare")),
+        test_so_do_the_workers_of_each_type,
+        task_type="rare",
+    ),
+    caught(
+        "workers of older releases are relied on",
+        f"{ROSTER}._watches",
+        _with_peers_taken_for(poll_max=5),
+        test_nobody_relies_on_peers_that_keep_other_times,
+    ),
+    caught(
+        "an idle worker never notices that peers have left",
+        f"{ROSTER}.IDLE_ROSTER_REFRESH_SECONDS",
+        3600,
+        test_the_watches_of_workers_that_have_left_are_taken_over,
+    ),
+    caught(
+        "a task without a ring is not followed up",
+        "worker.scheduler.finding.pace.FOLLOW_UP_POLL_FACTOR",
+        -1,
+        test_steady_traffic_without_rings_is_prompt_and_cheap,
+    ),
+]
+
+
+@pytest.mark.parametrize("fault", PLANTED_FAULTS)
+def test_a_planted_fault_is_found(request, fault):
+    fault.assert_fails_its_test(request)

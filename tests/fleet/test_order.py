@@ -6,15 +6,9 @@ from itertools import groupby
 import pytest
 
 from buquet.worker.scheduler.backlog import table
-
-POLL_MAX = 5
-CLAIM = 0.2
-"""Seconds for the requests of a poll and a claim."""
-
-
-@pytest.fixture
-def small_table(monkeypatch):
-    monkeypatch.setattr(table, "MAX_CANDIDATES", 100)
+from tests.fleet.fleet import CLAIM, POLL_MAX
+from tests.simulation.faults.planting import returns, with_altered
+from tests.support.planted_faults import ORDER, QUEUE, QUOTA, TABLE, caught
 
 
 @pytest.mark.heavy
@@ -198,3 +192,71 @@ def test_a_batch_that_is_being_written_keeps_its_priority(fleet, takes):
     fleet.run(10)
 
     assert set(list(fleet.waits)[-8:]) == slow
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("test", "arguments"),
+    [
+        (test_tasks_at_risk_run_by_deadline_and_leave_every_fourth_start, ()),
+        (test_a_limit_puts_a_task_at_risk, ()),
+    ],
+)
+def test_deadlines_hold_with_fair(fair_fleet, test, arguments):
+    test(fair_fleet, *arguments)
+
+
+def _from_the_present(begin_refill, table, now):
+    lanes, _, until = begin_refill(table, now)
+    return lanes, (now, "z"), until
+
+
+def _without_hidden_tasks(assess_deadline_risk, queue, backlog, *rest):
+    known = [each._replace(tasks=min(each.tasks, each.entry.count)) for each in backlog]
+    assess_deadline_risk(queue, known, *rest)
+
+
+PLANTED_FAULTS = [
+    caught(
+        "priorities are ignored",
+        f"{QUEUE}.HeapItem",
+        lambda place, priority, *rest: place(0, *rest),
+        test_a_worker_watches_while_all_its_threads_are_busy,
+    ),
+    caught(
+        "tasks at risk take every start",
+        f"{QUOTA}.URGENT_PER_OLD",
+        300,
+        test_tasks_at_risk_run_by_deadline_and_leave_every_fourth_start,
+    ),
+    caught(
+        "tasks beyond a cut put no deadline at risk",
+        f"{QUEUE}.ReadyQueue.assess_deadline_risk",
+        _without_hidden_tasks,
+        test_what_is_urgent_takes_the_next_free_thread,
+    ),
+    caught(
+        "batches that were left behind stay behind",
+        f"{QUEUE}.ReadyQueue._ownership_tier",
+        with_altered("_reached_due_times", [{}]),
+        test_a_rare_type_in_the_share_of_a_stuck_worker_is_not_left_behind,
+    ),
+    caught(
+        "a refill does not begin at the cut",
+        f"{TABLE}.begin_refill",
+        _from_the_present,
+        test_a_backlog_runs_oldest_first,
+        apart=0.3,
+    ),
+    caught(
+        "lower priorities do not wait for a refill",
+        f"{ORDER}.Order._is_refill_worth_waiting_for",
+        returns(False),
+        test_lower_priorities_wait_while_more_of_a_higher_one_is_listed,
+    ),
+]
+
+
+@pytest.mark.parametrize("fault", PLANTED_FAULTS)
+def test_a_planted_fault_is_found(request, fault):
+    fault.assert_fails_its_test(request)

@@ -1,5 +1,6 @@
 """When tasks arrive faster than the threads can run them, stale ones expire and the rest run."""
 
+import math
 from collections import Counter
 from functools import cache
 from statistics import mean
@@ -12,6 +13,8 @@ from buquet.worker.scheduler.backlog import table
 from buquet.worker.scheduler.finding import deadlines
 from tests.fleet.fleet import new_fleet
 from tests.fleet.overload import App, Workload
+from tests.simulation.faults.planting import skip
+from tests.support.planted_faults import TABLE, caught
 
 pytestmark = pytest.mark.long
 
@@ -149,3 +152,25 @@ def test_backlog_that_exceeds_the_table_keeps_throughput_in_bounded_memory(slow_
 
     assert len(app.starts) / 30 >= 0.75 * 4
     assert max(sizes) <= 2 * table.MAX_CANDIDATES + 10  # it is trimmed at twice its size
+
+
+PLANTED_FAULTS = [
+    caught(
+        "tasks that are about to expire go first",
+        f"{TABLE}.demote",
+        skip,
+        test_ttl_keeps_throughput,
+    ),
+    caught(
+        "a batch stays demoted for the whole overload",
+        "worker.scheduler.scheduler.MAX_DEMOTION_SECONDS",
+        math.inf,
+        test_task_without_a_deadline_runs_although_its_batch_was_demoted,
+        sweep_interval=None,
+    ),
+]
+
+
+@pytest.mark.parametrize("fault", PLANTED_FAULTS)
+def test_a_planted_fault_is_found(request, fault):
+    fault.assert_fails_its_test(request)

@@ -1,65 +1,16 @@
 """Limits that all workers share: what they allow, and what they cost."""
 
-from bisect import bisect_left
-from collections import Counter, defaultdict
 from datetime import timedelta
 
 import pytest
 
-from buquet import Limit, Worker
-from buquet.client.submit import insert
+from buquet import Limit
 from tests.fleet.fleet import new_fleet
+from tests.fleet.limits import ONE_EACH, Limited
+from tests.simulation.faults.planting import returns
+from tests.support.planted_faults import caught
 
-ONE_EACH = Limit("sync", concurrency=1, per="key")
 LONG = pytest.mark.long
-
-
-class Limited:
-    """A fleet whose tasks have a limit, and what they did."""
-
-    def __init__(self, fleet):
-        self.fleet, self.limit = fleet, None
-        self.running, self.most, self.starts = Counter(), Counter(), defaultdict(list)
-        self.limit_writes, self.read = 0, set()
-        fleet.handler, fleet.on_request = self._handle, self._note
-
-    def declare(self, limit, types=("work",)):
-        self.limit, producer = limit, Worker(self.fleet.queue)
-        for name in types:
-            producer.task(name, limit=limit)(self._handle)
-
-    def start(self, count, **settings):
-        self.fleet.start(count, limits={"limit": self.limit}, **settings)
-
-    def submit(self, count, takes=0.25, key="a", **options):
-        return [self.fleet.submit({"key": key, "takes": takes}, **options) for _ in range(count)]
-
-    def submit_batch(self, count, takes=0.25):
-        queue = self.fleet.queue
-        self.fleet.submitted += count
-        insert.store(
-            queue.ledger, [queue.intake.item("work", {"key": "a", "takes": takes}, {})] * count
-        )
-
-    def _handle(self, input, context):
-        key = input.get("key")
-        self.starts[key].append(self.fleet.engine.time)
-        self.running[key] += 1
-        self.most[key] = max(self.most[key], self.running[key])
-        self.fleet.handle(input["takes"], context)
-        self.running[key] -= 1
-
-    def _note(self, store, operation, key, *_, **__):
-        self.limit_writes += operation == "put" and key.startswith("limits/")
-        if operation == "get" and key.startswith(("tasks/", "ready/")):
-            self.read.add(key)
-
-    def span(self, key="a"):
-        return self.starts[key][-1] - self.starts[key][0]
-
-    def most_within(self, seconds):
-        starts = self.starts["a"]
-        return max(bisect_left(starts, at + seconds) - place for place, at in enumerate(starts))
 
 
 @pytest.fixture
@@ -258,3 +209,18 @@ def test_a_worker_of_another_type_gets_its_turn_beside_a_backlog(fleet, limited)
 
     assert fleet.waits[other] < 30
     assert limited.most["a"] == 1
+
+
+PLANTED_FAULTS = [
+    caught(
+        "a handler has no shared limit",
+        "handlers.handler.Handler.limit",
+        returns(None),
+        test_limits_work_on_a_store_that_takes_a_second,
+    ),
+]
+
+
+@pytest.mark.parametrize("fault", PLANTED_FAULTS)
+def test_a_planted_fault_is_found(request, fault):
+    fault.assert_fails_its_test(request)

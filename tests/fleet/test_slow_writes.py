@@ -1,7 +1,11 @@
 """A slow or unclear write at the worst moment. Requests set off each step, whenever they come."""
 
+import pytest
+
 from buquet import StoreUnavailable
 from buquet.worker.run.stopping import FINAL_WRITES_SECONDS
+from tests.simulation.faults.planting import skip, with_altered
+from tests.support.planted_faults import caught
 
 
 def test_a_result_that_the_heartbeat_writes_during_a_stop_gets_its_hook(fleet):
@@ -57,3 +61,24 @@ def test_a_task_expires_whose_claim_stays_unclear_until_its_deadline(fleet):
     events = [revision.event for revision in fleet.queue.get(task.id).history]
     assert "claimed" in events
     assert expired == [task.id]
+
+
+PLANTED_FAULTS = [
+    caught(
+        "the heartbeat's last result gets no hook",
+        "worker.run.stopping.Stopper._finish_late_hooks",
+        skip,
+        test_a_result_that_the_heartbeat_writes_during_a_stop_gets_its_hook,
+    ),
+    caught(
+        "an unknown claim is left to the expiry thread",
+        "worker.claim.read._leaves_expiry",
+        with_altered("batches.failed_writes", ()),
+        test_a_task_expires_whose_claim_stays_unclear_until_its_deadline,
+    ),
+]
+
+
+@pytest.mark.parametrize("fault", PLANTED_FAULTS)
+def test_a_planted_fault_is_found(request, fault):
+    fault.assert_fails_its_test(request)

@@ -11,6 +11,8 @@ from tests.fleet.capacity import Queueing, Throttling
 from tests.fleet.fleet import new_fleet
 from tests.fleet.overload import App, bounded_fan_outs, share_started_after_spike
 from tests.simulation.engine import SimClock
+from tests.simulation.faults.planting import returns, skip
+from tests.support.planted_faults import CONGESTION, caught
 
 pytestmark = pytest.mark.long
 
@@ -135,3 +137,30 @@ def test_cpu_bound_handlers_neither_limit_expiry_nor_cause_a_warning(app, caplog
     assert len(delays) == 30
     assert max(delays) < 7
     assert WARNING not in caplog.text
+
+
+PLANTED_FAULTS = [
+    caught(
+        "expiry does not make way on an overloaded store",
+        f"{CONGESTION}.note_claim",
+        skip,
+        test_tasks_start_again_within_a_minute_of_a_spike,
+    ),
+    caught(
+        "expiry stays slow after the store has recovered",
+        f"{CONGESTION}._adjust_window",
+        skip,
+        test_expiry_is_prompt_again_when_the_store_has_recovered,
+    ),
+    caught(
+        "a busy CPU is taken for a slow store",
+        "worker.claim.latency._measure_cpu_wait",
+        returns(0),
+        test_cpu_bound_handlers_neither_limit_expiry_nor_cause_a_warning,
+    ),
+]
+
+
+@pytest.mark.parametrize("fault", PLANTED_FAULTS)
+def test_a_planted_fault_is_found(request, fault):
+    fault.assert_fails_its_test(request)

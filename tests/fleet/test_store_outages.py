@@ -8,10 +8,13 @@ from functools import partial
 import pytest
 
 from buquet import Limit, Queue, Sweeper, TaskStatus
+from buquet.clock import EPOCH
 from buquet.core import keys
 from buquet.sweeper.standalone import StandaloneSweeper
 from tests.fleet.fleet import new_fleet
 from tests.simulation.engine import Process
+from tests.simulation.faults.planting import returns, with_altered
+from tests.support.planted_faults import caught
 
 LONG, HEAVY = pytest.mark.long, pytest.mark.heavy
 LEASE = 60
@@ -468,3 +471,30 @@ def test_a_peer_that_saw_the_lapse_cannot_take_a_confirmed_slot(fleet):
     fleet.run(15)
 
     assert not take_slot()
+
+
+PLANTED_FAULTS = [
+    caught(
+        "slots are taken over right after an outage",
+        "ledger.limit_records.LimitRecords.without_expired_holders",
+        with_altered("_workers.extension_end", returns(EPOCH)),
+        test_a_shared_slot_outlasts_an_outage,
+    ),
+    caught(
+        "a slot is confirmed by a read alone",
+        "worker.claim.shared_limits.SharedLimits.confirm_slots",
+        with_altered("_ledger.limits.write", returns(True)),
+        test_a_peer_that_saw_the_lapse_cannot_take_a_confirmed_slot,
+    ),
+    caught(
+        "a worker whose lease was extended counts as recovered",
+        "sweeper.Sweeper._has_kept_its_tasks",
+        returns(False),
+        test_a_sweep_returns_to_a_parked_batch_whose_lease_it_has_extended,
+    ),
+]
+
+
+@pytest.mark.parametrize("fault", PLANTED_FAULTS)
+def test_a_planted_fault_is_found(request, fault):
+    fault.assert_fails_its_test(request)

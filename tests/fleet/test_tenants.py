@@ -7,8 +7,7 @@ import pytest
 
 from buquet import Limit, RetryPolicy
 from buquet.worker.scheduler.backlog import table
-from tests.fleet import test_expiry, test_order, test_urgent
-from tests.fleet.fleet import Fleet, new_fleet
+from tests.fleet.fleet import new_fleet
 from tests.fleet.tenants import (
     THREADS,
     Job,
@@ -20,10 +19,10 @@ from tests.fleet.tenants import (
     run,
     threads_beside_a_hanging_tenant,
 )
+from tests.simulation.faults.planting import returns, skip
+from tests.support.planted_faults import LANE, RESERVATIONS, ROUND_ROBIN, TABLE, caught
 
 LONG, HEAVY = pytest.mark.long, pytest.mark.heavy
-
-small_table = test_order.small_table
 
 
 def test_the_ideal_round_robin_serves_whom_it_has_served_least_lately():
@@ -403,31 +402,6 @@ def test_an_import_at_risk_leaves_threads_to_other_tenants(fleet):
     assert longest_wait(fleet, site.submit("small", durations(fleet, 4))) < 5
 
 
-@LONG
-@pytest.mark.parametrize(
-    ("test", "arguments"),
-    [
-        (test_urgent.test_deadlines_beside_a_backlog, (1, 20, 1, "none")),
-        (test_urgent.test_deadlines_beside_a_backlog, (1, 1, 20, "mixed")),
-        (test_urgent.test_deadlines_beside_a_backlog, (4, 20, 1, "equal")),
-        (test_urgent.test_a_new_deadline_is_at_risk_at_once_though_no_task_has_ended_yet, ()),
-        (test_urgent.test_a_new_deadline_passes_no_earlier_one, ()),
-        (test_urgent.test_the_turn_of_an_old_batch_takes_only_its_quarter, ()),
-        (test_urgent.test_a_backlog_that_runs_by_deadline_is_owed_no_further_thread, ()),
-        (test_order.test_tasks_at_risk_run_by_deadline_and_leave_every_fourth_start, ()),
-        (test_order.test_a_limit_puts_a_task_at_risk, ()),
-        (test_expiry.test_whatever_a_task_waits_for, (1,)),
-    ],
-)
-def test_the_tests_of_deadlines_pass_with_fair(fleet, monkeypatch, test, arguments):
-    def start(fleet, *arguments, limits=None, start=Fleet.start, **settings):
-        start(fleet, *arguments, limits={"fair": True, **(limits or {})}, **settings)
-
-    monkeypatch.setattr(Fleet, "start", start)
-
-    test(fleet, *arguments)
-
-
 def test_an_endless_stream_of_new_tenants_starves_no_import(fleet):
     site = busy_site(fleet)
     for tenant in range(400):  # twice as many as the worker can run
@@ -466,3 +440,66 @@ def test_the_share_of_a_stuck_worker_takes_its_turns(fleet):
     fleet.run(10)
 
     assert longest_wait(fleet, site.submit("small", durations(fleet, 6)), 40) < 40
+
+
+PLANTED_FAULTS = [
+    caught(
+        "an import's cut hides other tenants",
+        f"{LANE}.hides",
+        lambda _, lane, candidate: candidate.entry.position >= lane.cut,
+        test_a_tenant_passes_an_import_that_fills_the_table,
+    ),
+    caught(
+        "a tenant that runs low waits for the refill of its lane",
+        f"{TABLE}._plan_refill_by_tenant",
+        skip,
+        test_short_tasks_keep_three_of_eight_threads_beside_long_ones,
+    ),
+    caught(
+        "tenants take turns whatever their claims",
+        f"{ROUND_ROBIN}._Place",
+        lambda place, priority, _claims, *rest: place(priority, 0, *rest),
+        test_short_tasks_keep_three_of_eight_threads_beside_long_ones,
+    ),
+    caught(
+        "claims count against a tenant whatever their kind",
+        f"{ROUND_ROBIN}._Standing.claims_against",
+        lambda _, standing, _kind: standing.claims,
+        test_long_tasks_do_not_starve_the_mails_of_their_tenant,
+    ),
+    caught(
+        "a slow task among quick ones costs all its time",
+        f"{RESERVATIONS}._max_cost",
+        returns(math.inf),
+        test_mails_go_on_after_a_slow_task_among_quick_tenants,
+    ),
+    caught(
+        "new tenants always go first",
+        f"{ROUND_ROBIN}.MAX_NEW_TENANTS_IN_A_ROW",
+        10_000,
+        test_an_endless_stream_of_new_tenants_starves_no_import,
+    ),
+    caught(
+        "new tenants always go last",
+        f"{ROUND_ROBIN}.MAX_NEW_TENANTS_IN_A_ROW",
+        0,
+        test_a_tenant_passes_an_import_that_fills_the_table,
+    ),
+    caught(
+        "a batch takes all free threads",
+        f"{ROUND_ROBIN}.RoundRobin.count_with",
+        returns(1),
+        test_a_batch_leaves_free_threads_to_other_tenants,
+    ),
+    caught(
+        "tenants are remembered for ever",
+        f"{ROUND_ROBIN}.RoundRobin.keep_only",
+        skip,
+        test_a_worker_forgets_the_tenants_that_it_has_served,
+    ),
+]
+
+
+@pytest.mark.parametrize("fault", PLANTED_FAULTS)
+def test_a_planted_fault_is_found(request, fault):
+    fault.assert_fails_its_test(request)

@@ -11,8 +11,9 @@ from typing import NamedTuple
 import pytest
 
 from buquet import Limit, StoreUnavailable
-from tests.fleet.fleet import PRICES, new_fleet
-from tests.fleet.test_order import CLAIM, POLL_MAX
+from tests.fleet.fleet import CLAIM, POLL_MAX, PRICES, new_fleet
+from tests.simulation.faults.planting import returns, with_altered
+from tests.support.planted_faults import QUEUE, QUOTA, RESERVATIONS, RINGS, RULES, caught
 
 LONG, HEAVY = pytest.mark.long, pytest.mark.heavy
 THREADS = 8
@@ -332,3 +333,97 @@ def test_batches_of_short_tasks_stay_cheap_beside_a_higher_priority():
             return fleet.calls["put"]
 
     assert count_writes(priority=5) <= 1.1 * count_writes(priority=0)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("test", "arguments"),
+    [
+        (test_deadlines_beside_a_backlog, (1, 20, 1, "none")),
+        (test_deadlines_beside_a_backlog, (1, 1, 20, "mixed")),
+        (test_deadlines_beside_a_backlog, (4, 20, 1, "equal")),
+        (test_a_new_deadline_is_at_risk_at_once_though_no_task_has_ended_yet, ()),
+        (test_a_new_deadline_passes_no_earlier_one, ()),
+        (test_the_turn_of_an_old_batch_takes_only_its_quarter, ()),
+        (test_a_backlog_that_runs_by_deadline_is_owed_no_further_thread, ()),
+    ],
+)
+def test_deadlines_hold_with_fair(fair_fleet, test, arguments):
+    test(fair_fleet, *arguments)
+
+
+PLANTED_FAULTS = [
+    caught(
+        "only starts are shared",
+        f"{QUOTA}.OldTaskQuota.shares_threads",
+        returns(False),
+        test_deadlines_beside_a_backlog,
+        takes=60,
+    ),
+    caught(
+        "threads are shared under one limit",
+        f"{QUOTA}.OldTaskQuota.shares_threads",
+        returns(True),
+        test_under_a_limit_they_keep_every_fourth_start_beside_long_tasks,
+    ),
+    caught(
+        "old tasks are owed no time",
+        f"{QUOTA}.OldTaskQuota.count_time",
+        returns(None),
+        test_old_tasks_keep_a_quarter_of_the_threads,
+    ),
+    caught(
+        "long old tasks use up the quarter of short ones",
+        f"{RULES}.far_outlasts",
+        returns(False),
+        test_short_ones_start_although_long_ones_hold_the_quarter,
+    ),
+    caught(
+        "brief old tasks never catch up",
+        f"{QUOTA}.OldTaskQuota._thread_quota",
+        with_altered("_owes_time", False),
+        test_old_tasks_keep_a_quarter_of_the_threads,
+        batch=50,
+    ),
+    caught(
+        "a backlog that runs by deadline counts as urgent",
+        f"{QUEUE}._is_same_backlog",
+        returns(False),
+        test_a_backlog_that_runs_by_deadline_is_owed_no_further_thread,
+    ),
+    caught(
+        "an old batch takes every free thread",
+        f"{RESERVATIONS}._leave_threads_to_urgent",
+        lambda _original, scheduler, chosen, *_: chosen,
+        test_the_turn_of_an_old_batch_takes_only_its_quarter,
+    ),
+    caught(
+        "a new deadline is assessed only by a poll",
+        f"{QUEUE}.ReadyQueue.assess_arrival",
+        returns(None),
+        test_a_new_deadline_is_at_risk_at_once_though_no_task_has_ended_yet,
+    ),
+    caught(
+        "running tasks tell nothing of durations",
+        f"{RULES}.measure_running_tasks",
+        returns(None),
+        test_a_new_deadline_is_at_risk_at_once_though_no_task_has_ended_yet,
+    ),
+    caught(
+        "a new deadline passes earlier ones",
+        f"{QUEUE}.ReadyQueue._note_if_safe",
+        returns(None),
+        test_a_new_deadline_passes_no_earlier_one,
+    ),
+    caught(
+        "a busy worker does not peek under a cover",
+        f"{RINGS}.Rings.covered_until",
+        returns(0.0),
+        test_a_higher_priority_starts_within_a_second_at_little_cost,
+    ),
+]
+
+
+@pytest.mark.parametrize("fault", PLANTED_FAULTS)
+def test_a_planted_fault_is_found(request, fault):
+    fault.assert_fails_its_test(request)

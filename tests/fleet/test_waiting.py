@@ -1,17 +1,14 @@
 """What can't start takes no room and few requests, and starts or expires on time."""
 
-from datetime import timedelta
-
 import pytest
 
 from buquet import Limit
-from buquet.core.slots import Holder, LimitRecord
-from buquet.handlers.limit import LimitKey
-from buquet.ledger.limit_records import SavedLimit
-from buquet.worker.scheduler.backlog import table
+from buquet.worker.scheduler.backlog import ready_queue, table
 from buquet.worker.scheduler.limits import grants
-from tests.fleet.test_order import CLAIM, POLL_MAX
-from tests.fleet.test_shared_limits import ONE_EACH, Limited
+from tests.fleet.fleet import CLAIM, POLL_MAX
+from tests.fleet.limits import ONE_EACH, Limited, fill
+from tests.simulation.faults.planting import altered, returns, with_altered
+from tests.support.planted_faults import ORDER, TABLE, caught
 
 KEYS = 40
 RATE = Limit("mail", rate="12/h", per="key")
@@ -29,18 +26,6 @@ def start(limited, count=1, **settings):
     limited.start(count, **settings)
     for worker in limited.fleet.workers:
         worker.task("plain")(limited.fleet.handler)
-
-
-def fill(limited, keys, seconds):
-    """Have another worker spend the rate of each key, and hold its slot for a time."""
-    queue = limited.fleet.queue
-    now = queue.ledger.now()
-    holders = (Holder("other", 1, now + timedelta(seconds=seconds)),)
-    for key in range(keys):
-        record = LimitRecord(holders=holders, last_start=now.timestamp() - 10)
-        queue.ledger.limits.write(
-            LimitKey(limited.limit, str(key)).key, SavedLimit(record, None), record
-        )
 
 
 @pytest.mark.parametrize(
@@ -172,3 +157,41 @@ def test_a_burst_does_not_wait_for_limited_tasks_that_others_run(fleet, limited,
     fleet.run(POLL_MAX)
 
     assert burst not in {each.id for each in fleet.queue.workers()}
+
+
+def _twice_as_often(wait_for_slot, grants, *rest):
+    return wait_for_slot(altered(grants, "_poll_max", grants._poll_max / 2), *rest)
+
+
+PLANTED_FAULTS = [
+    caught(
+        "reads of closed keys never yield",
+        f"{ORDER}.OTHER_KINDS_FIRST_SECONDS",
+        0,
+        test_a_new_worker_runs_other_tasks_while_it_reads_closed_keys,
+    ),
+    caught(
+        "full keys are read twice as often",
+        "worker.scheduler.limits.grants.Grants._wait_for_slot",
+        _twice_as_often,
+        test_many_full_keys_are_read_at_a_bounded_pace_until_they_are_free,
+    ),
+    caught(
+        "the limit key of an entry is forgotten at a cut",
+        f"{TABLE}._cut",
+        lambda cut, table, *rest: cut(altered(table, "limits_of_cut_entries", {}), *rest),
+        test_spent_rates_hold_up_nothing_are_not_read_and_lose_no_turn,
+        has_labels=False,
+    ),
+    caught(
+        "all batches of a slow key are needed at once",
+        f"{TABLE}._trim_waiting",
+        with_altered("_rules.occupied_seconds", returns(ready_queue.OccupiedSeconds(0, 0))),
+        test_the_backlog_of_one_slow_key_is_not_listed_for_each_start,
+    ),
+]
+
+
+@pytest.mark.parametrize("fault", PLANTED_FAULTS)
+def test_a_planted_fault_is_found(request, fault):
+    fault.assert_fails_its_test(request)

@@ -31,7 +31,7 @@ from buquet.worker.messages import Candidate
 from tests.core.making import BATCH_ID
 from tests.fuzz.documents import BATCHES, DOCUMENTS, LOCK, ODD_TEXTS, WORKER, damaged
 from tests.fuzz.effort import examples, sizes
-from tests.fuzz.test_keys import KEYS, near_entries
+from tests.fuzz.keys import KEYS, near_entries
 from tests.support.helpers import World
 
 TYPES = st.sampled_from(["ok", "email", "nobody-s"])

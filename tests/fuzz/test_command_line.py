@@ -18,18 +18,16 @@ from attrs import frozen
 from hypothesis import given
 from hypothesis import strategies as st
 from typer.main import get_command
-from typer.testing import CliRunner
 
 from buquet import PermanentError, Queue, Worker, connect
 from buquet.cli.app import app
 from buquet.store.sqlite import SqliteStore
 from tests.cli.command_tree import commands_of
+from tests.fuzz.commands import UNEXPECTED_ERROR, run
 from tests.fuzz.documents import ODD_TEXTS
 from tests.fuzz.effort import examples, for_examples
 
 DOCUMENTED = {0, 1, 2, 3, 4, 5, 6}
-NOT_OURS = "Run it with --debug to see the traceback."
-"""What ends the line about an error that nobody has thought of."""
 
 ENDLESS = {"dashboard", "demo", "sweeper", "tail", "wait"}
 """What goes on for a while, if its arguments are right."""
@@ -170,10 +168,6 @@ def place(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Place]:
     logging.getLogger("buquet").setLevel(level)
 
 
-def run(args: list[str], given: bytes = b"") -> Any:
-    return CliRunner().invoke(app, args, input=given)
-
-
 def asks_for_json(args: list[str]) -> bool:
     """Tell whether JSON is certainly asked for: the word may be the value of another option."""
     before = args[: args.index("--json")] if "--json" in args else ["--"]
@@ -184,7 +178,7 @@ def check(result: Any, args: list[str]) -> None:
     """Check what holds of every command."""
     assert result.exception is None or isinstance(result.exception, SystemExit), args
     assert result.exit_code in DOCUMENTED, args
-    assert NOT_OURS not in result.stderr
+    assert UNEXPECTED_ERROR not in result.stderr
     assert "Traceback" not in result.stdout
     assert all(each.isprintable() for line in result.stderr.splitlines() for each in line)
     if result.exit_code >= 2:

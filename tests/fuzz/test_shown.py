@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 
 from buquet import Queue, connect
 from tests.core.making import BATCH_ID
+from tests.fuzz.commands import UNEXPECTED_ERROR, run
 from tests.fuzz.documents import BATCH_KEY, BATCHES, WORKER, WORKER_KEY, damaged
 from tests.fuzz.effort import for_examples
-from tests.fuzz.test_command_line import NOT_OURS, run
 
 LOOKS = {
     "status": ["status", BATCH_ID],
@@ -47,7 +47,7 @@ def look(queue: Queue, what: str, way: str) -> Any:
         for name, value in ON_TERMINAL.items() if way == "terminal" else ():
             patch.setenv(name, value)
         result = run(args)
-    assert NOT_OURS not in result.stderr
+    assert UNEXPECTED_ERROR not in result.stderr
     assert result.exit_code in (0, 1, 2, 3, 4)
     if way == "json" and result.stdout:
         json.loads(result.stdout)

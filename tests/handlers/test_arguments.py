@@ -5,20 +5,13 @@ from typing import Annotated, Any, Protocol
 
 import pytest
 
-from buquet import Registry, TaskContext, Worker, connect
+from buquet import TaskContext, Worker
 
 Alias = TaskContext
 
 
 class HasAttempt(Protocol):
     attempt: int
-
-
-@pytest.fixture
-def tasks():
-    registry = Registry()
-    registry.bind(connect("memory:"))
-    return registry
 
 
 def result(tasks, task):

@@ -5,21 +5,11 @@ import pickle
 import pytest
 from attrs import fields_dict
 
-from buquet import Registry, RetryPolicy, Schedule, Task, connect
+from buquet import Registry, Schedule, Task, connect
 from buquet.handlers.options import INHERITED_OPTIONS, SubmitOptions
 from buquet.handlers.resolve import Terms
 from buquet.testing import FakeClock
-
-EXAMPLES = {
-    "timeout_seconds": 7,
-    "max_retries": 7,
-    "retry_policy": RetryPolicy(initial_seconds=7),
-    "priority": 7,
-    "max_reschedules": 7,
-    "headers": {"user": "7"},
-    "forget_input": "completed",
-}
-"""A value other than the default, for each option that a task keeps as it is given."""
+from tests.support.values import OPTION_EXAMPLES
 
 CONVERTED = {
     *("ttl", "ttl_seconds", "expires_at", "schedule_at", "delay"),
@@ -44,10 +34,10 @@ def test_an_option_is_in_each_place(name):
         field = fields_dict(kind).get(name)
         assert field, f"Add a field to {kind.__name__} in {path}."
         assert field.default == term.default, f"Give it the default of Terms in {path}."
-    assert name in EXAMPLES, "Add a value to EXAMPLES in this file."
+    assert name in OPTION_EXAMPLES, "Add a value to EXAMPLES in this file."
 
 
-@pytest.mark.parametrize(("name", "value"), EXAMPLES.items())
+@pytest.mark.parametrize(("name", "value"), OPTION_EXAMPLES.items())
 def test_an_option_is_stored_and_resubmitted(name, value):
     queue = connect("memory:")
 
@@ -61,12 +51,12 @@ def test_an_option_is_stored_and_resubmitted(name, value):
 @pytest.mark.parametrize("name", INHERITED_OPTIONS)
 def test_the_runs_of_a_schedule_get_its_option(name):
     queue, tasks = connect("memory:", clock=FakeClock()), Registry()
-    tasks.periodic(every=120, **{name: EXAMPLES[name]})(tasks.task("job")(lambda: None))
+    tasks.periodic(every=120, **{name: OPTION_EXAMPLES[name]})(tasks.task("job")(lambda: None))
 
     queue.schedules.declare(tasks.schedules["job"])
     queue.schedules.trigger("job")
 
-    assert [getattr(run, name) for run in queue.list()] == [EXAMPLES[name]] * 2
+    assert [getattr(run, name) for run in queue.list()] == [OPTION_EXAMPLES[name]] * 2
 
 
 @pytest.mark.parametrize("name", KEPT)

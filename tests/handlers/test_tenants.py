@@ -7,12 +7,6 @@ import pytest
 
 from buquet import InvalidOptions, PermanentError, Registry, Worker
 from buquet.core import keys
-from tests.support.helpers import World
-
-
-@pytest.fixture
-def world():
-    return World()
 
 
 def registry(world, **defaults):

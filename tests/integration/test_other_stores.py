@@ -10,7 +10,7 @@ from buquet import Queue, StoreUnsuitable, Worker
 from buquet.store.check import check_races
 from buquet.testing.conformance import StoreConformance, at_once
 from scripts.try_bucket.trial import RACES
-from tests.integration.test_try_bucket import among_others, run, verdict
+from tests.integration.try_bucket import among_others, run, verdict
 from tests.support.ceph import run_ceph
 from tests.support.s3_servers import new_prefix
 from tests.support.vendors import LosesRacesWith, OneWriteASecond

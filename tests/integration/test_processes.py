@@ -29,7 +29,7 @@ from tests.integration.processes import (
     suspend_between_writes,
     worker_process,
 )
-from tests.worker.isolation.conftest import at_work
+from tests.support.helpers import at_work
 
 WAITING = {"wait": True, "number": 7}
 

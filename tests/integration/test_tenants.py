@@ -7,22 +7,16 @@ from random import Random
 
 import pytest
 
-from buquet import Registry, Worker, connect
+from buquet import Worker, connect
 from tests.integration.processes import await_true, end, worker_process
+from tests.integration.tenant_app import declare
 
 APP = """
 from buquet import Worker, connect
-from tests.integration.test_tenants import declare
+from tests.integration.tenant_app import declare
 
 worker = Worker(connect(), declare({fair!r}))
 """
-
-
-def declare(mails_fair):
-    tasks = Registry()
-    for task_type, fair in [("import", "tenant"), ("mail", mails_fair)]:
-        tasks.task(task_type, fair=fair)(lambda tenant, seconds: time.sleep(seconds))
-    return tasks
 
 
 @pytest.mark.heavy

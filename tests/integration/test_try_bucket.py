@@ -5,7 +5,7 @@ import re
 import signal
 import subprocess
 import sys
-from contextlib import closing, contextmanager
+from contextlib import closing
 from pathlib import Path
 
 import psutil
@@ -17,14 +17,14 @@ from scripts.soak import REPO
 from scripts.try_bucket.cleanup import remove_all
 from scripts.try_bucket.trial import Trial
 from tests.integration.processes import await_true
+from tests.integration.try_bucket import among_others, run, verdict
 from tests.security import guarded
 from tests.support.marks import heavy
 from tests.support.proxy import Proxy
-from tests.support.s3_servers import missing, new_prefix, run_minio
+from tests.support.s3_servers import missing, run_minio
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
-SCRIPT = [sys.executable, "-m", "scripts.try_bucket"]
 MAKE = ["make", "--old-file=.venv/.ready", f"BIN={Path(sys.executable).parent}", "test-bucket"]
 
 
@@ -42,43 +42,6 @@ def versioned_minio(minio_folder):
             Bucket=server.bucket, VersioningConfiguration={"Status": "Enabled"}
         )
         yield server
-
-
-def run(server, *arguments, **env):
-    return subprocess.run(
-        [*SCRIPT, *arguments],
-        cwd=REPO,
-        env=os.environ | server.env | env,
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-
-
-def versions(client, bucket, prefix):
-    pages = client.get_paginator("list_object_versions").paginate(Bucket=bucket, Prefix=prefix)
-    return [
-        (each["Key"], each["VersionId"], each["LastModified"])
-        for page in pages
-        for each in (*page.get("Versions", ()), *page.get("DeleteMarkers", ()))
-    ]
-
-
-@contextmanager
-def among_others(server):
-    """Give a URL that has a queue of the user's at it, and see that everything stays as it is."""
-    prefix, client = new_prefix(), server.client()
-    for key in ("/ready/1", "/locks/none", "/buquet-test-0123456789abcdef/a", "-other/a"):
-        for body in (b"old", b"new"):
-            client.put_object(Bucket=server.bucket, Key=prefix + key, Body=body)
-    before = versions(client, server.bucket, prefix)
-    assert len(before) >= 4
-    yield server.url(prefix)
-    assert versions(client, server.bucket, prefix) == before
-
-
-def verdict(done):
-    return re.search("^Verdict: (.*)", done.stdout, re.MULTILINE)[1]
 
 
 @pytest.mark.heavy

@@ -1,5 +1,8 @@
-"""Processes are started through the command line, with its fixtures."""
+"""Commands open their queue by its URL, so it has to be in a file."""
 
-from tests.cli.conftest import cli, command, environment, process, queue, url, worker_module
+import pytest
 
-__all__ = ["cli", "command", "environment", "process", "queue", "url", "worker_module"]
+
+@pytest.fixture
+def queue(sqlite_queue):
+    return sqlite_queue

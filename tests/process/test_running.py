@@ -1,8 +1,6 @@
 import json
 import re
 import signal
-import subprocess
-import sys
 from collections.abc import Callable
 from datetime import timedelta
 from pathlib import Path
@@ -13,30 +11,9 @@ import pytest
 
 from buquet import Queue, TaskStatus, connect
 from buquet.testing import FakeClock
+from tests.support.commands import read_until, start_command
 
 Cli = Callable[..., Any]
-
-
-def start(environment: dict[str, str], folder: Path, *args: str) -> subprocess.Popen[str]:
-    return subprocess.Popen(
-        [sys.executable, "-m", "buquet", *args],
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-        env=environment,
-        cwd=folder,
-        text=True,
-    )
-
-
-def read_until(running: subprocess.Popen[str], word: str) -> str:
-    """Read stderr up to the line with a word."""
-    assert running.stderr is not None
-    told = ""
-    for line in running.stderr:
-        told += line
-        if word in line:
-            return told
-    raise AssertionError(f"{word!r} was not told: {told}")
 
 
 # --- worker
@@ -85,7 +62,7 @@ def test_a_worker_finishes_its_task_when_it_is_asked_to_stop(
     environment: dict[str, str], queue: Queue, worker_module: str, tmp_path: Path
 ) -> None:
     running_task = queue.submit("slow", 1)
-    with start(environment, tmp_path, "worker", worker_module, "--threads", "1") as running:
+    with start_command(environment, tmp_path, "worker", worker_module, "--threads", "1") as running:
         assert running.stdout is not None
         assert running.stdout.readline() == "begun\n"
         left = queue.submit("good")
@@ -171,7 +148,7 @@ def test_sweeps_that_overlap_expire_each_task_once(
     with connect(url, clock=FakeClock()) as earlier:
         earlier.submit_many([("a", n) for n in range(500)], batch_size=5, ttl_seconds=1)
 
-    sweeps = [start(environment, tmp_path, "sweep", "--json") for _ in range(2)]
+    sweeps = [start_command(environment, tmp_path, "sweep", "--json") for _ in range(2)]
     told = [json.loads(each.communicate(timeout=60)[0]) for each in sweeps]
 
     assert [each.returncode for each in sweeps] == [0, 0]
@@ -208,7 +185,9 @@ def test_a_sweeper_sweeps_and_plans_at_once_serves_metrics_and_stops_when_asked_
 ) -> None:
     task = queue.submit("a", ttl_seconds=0)
     queue.schedules.save("often", "b", every=timedelta(minutes=1))
-    with start(environment, tmp_path, "sweeper", "--interval", "5m", "--metrics-port=0") as running:
+    with start_command(
+        environment, tmp_path, "sweeper", "--interval", "5m", "--metrics-port=0"
+    ) as running:
         url = read_until(running, "/metrics").split()[-1].rstrip(".")
         read_until(running, "ready")
         with urlopen(url, timeout=10) as answer:
@@ -227,7 +206,7 @@ def test_a_sweeper_sweeps_and_plans_at_once_serves_metrics_and_stops_when_asked_
 def test_a_sweeper_goes_on_sweeping(
     environment: dict[str, str], queue: Queue, tmp_path: Path
 ) -> None:
-    with start(environment, tmp_path, "sweeper", "--interval", "1") as running:
+    with start_command(environment, tmp_path, "sweeper", "--interval", "1") as running:
         read_until(running, "ready")
         task = queue.wait(queue.submit("a", ttl_seconds=0).id, timeout=30)
         running.send_signal(signal.SIGINT)

@@ -21,7 +21,7 @@ import pytest
 
 from buquet import Queue, RetryPolicy, TaskStatus
 from buquet.process.stopping import WAKE_MAIN_THREAD_SIGNAL, handling_signals
-from tests.process.test_running import read_until, start
+from tests.support.commands import read_until, start_command
 
 Cli = Callable[..., Any]
 
@@ -77,7 +77,7 @@ def folder(tmp_path: Path) -> Path:
 def running(
     environment: dict[str, str], folder: Path, *args: str, **more: str
 ) -> Iterator[subprocess.Popen[str]]:
-    with start(environment | more, folder, "worker", "jobs:worker", *args) as process:
+    with start_command(environment | more, folder, "worker", "jobs:worker", *args) as process:
         try:
             yield process
         finally:

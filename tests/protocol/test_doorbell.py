@@ -15,10 +15,10 @@ from buquet.errors import StoreAccessDenied
 from buquet.ledger.doorbell import PAUSE_AFTER_REFUSAL_SECONDS
 from buquet.store import MemoryStore
 from buquet.store.patience import RetryTimer
+from tests.integration.processes import finishes_in_child
+from tests.support.held_tasks import hold, parked
 from tests.support.helpers import World
 from tests.support.stub import Stub, error, written
-from tests.worker.test_forked_locks import finishes_in_child
-from tests.worker.test_long_tasks import hold, parked
 
 MINUTE = timedelta(minutes=1)
 

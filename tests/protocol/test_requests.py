@@ -25,9 +25,9 @@ from buquet.ledger.lock import Lock
 from buquet.store import Store
 from buquet.store.sqlite import SqliteStore
 from buquet.testing import FakeClock, FaultyStore
-from tests.cli.commands.test_workers import TASK, record
 from tests.support.helpers import World, work
 from tests.support.s3_servers import S3Server
+from tests.support.workers import RUNNING_TASK_ID, write_heartbeat
 
 
 class Counted(FaultyStore):
@@ -484,7 +484,7 @@ def test_filters_cost_a_list_no_request_more(meter: Meter) -> None:
 
 def test_a_look_of_top_takes_five_lists_and_few_gets(meter: Meter) -> None:
     meter.queue.submit("job")
-    record(meter.queue, names={TASK: "job"})
+    write_heartbeat(meter.queue, names={RUNNING_TASK_ID: "job"})
 
     with meter.counting() as counted:
         _screen_lines(meter.queue, 80)

@@ -11,8 +11,8 @@ import pytest
 from buquet import RescheduleError, StoreUnavailable, StoreUnclear, SubmitUnclear, TaskStatus
 from buquet.store import Conflict
 from buquet.testing import FaultyStore
-from tests.protocol.test_crash import SCENES, Scene, handled_with, raising
-from tests.support.helpers import World, work
+from tests.protocol.scenes import SCENES, Scene, handled_with
+from tests.support.helpers import World, raising, work
 
 UNCLEAR = StoreUnclear("The connection broke.")
 

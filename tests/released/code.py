@@ -68,3 +68,8 @@ def record(recorder, package=ROOT):
             timeout=150,
             check=True,
         ).stdout
+
+
+def run_program(package, program, *arguments):
+    command = [sys.executable, "-c", program, *arguments]
+    return subprocess.check_output(command, cwd=package, text=True).strip()

@@ -4,10 +4,9 @@ from datetime import timedelta
 
 from buquet import Sweeper, connect
 from buquet.testing import FakeClock
-from tests.released.test_shared_batches import old, queue  # noqa: F401 -- fixtures
 
 
-def test_0_6_obeys_a_pause_beyond_its_end_until_a_newer_process_removes_it(queue, old, tmp_path):  # noqa: F811
+def test_0_6_obeys_a_pause_beyond_its_end_until_a_newer_process_removes_it(queue, old, tmp_path):
     clock = FakeClock(queue.now() - timedelta(hours=1))
     with connect(path=tmp_path / "queue.db", clock=clock) as earlier:
         earlier.pause("mail", duration=60)

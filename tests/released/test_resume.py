@@ -1,11 +1,9 @@
 """Beside 0.5, a task never gets the wrong progress, and resuming costs no request or byte."""
 
 import json
-import subprocess
-import sys
 
 from buquet import RescheduleError, Worker, connect
-from tests.released.code import ROOT, released_package
+from tests.released.code import ROOT, released_package, run_program
 
 CHANGES = """
 import json, sys
@@ -52,11 +50,6 @@ print(json.dumps([*found, store.get(batch.key).body.decode()]))
 """
 
 
-def run(package, program, *arguments):
-    command = [sys.executable, "-c", program, *arguments]
-    return subprocess.check_output(command, cwd=package, text=True).strip()
-
-
 def test_progress_outlasts_the_changes_of_0_5_only_where_it_still_applies(tmp_path):
     def handler(input, context):
         context.report_progress(0.5)
@@ -73,13 +66,15 @@ def test_progress_outlasts_the_changes_of_0_5_only_where_it_still_applies(tmp_pa
         worker.drain()
         assert all(queue.get(task_id).last_progress for task_id in ids.values())
 
-        ids["copy"] = run(released_package("85f78b7e"), CHANGES, url, json.dumps(ids))
+        ids["copy"] = run_program(released_package("85f78b7e"), CHANGES, url, json.dumps(ids))
 
         assert {key for key in ids if queue.get(ids[key]).last_progress} == kept
 
 
 def test_attempts_make_the_requests_of_0_5_and_silent_ones_store_its_bytes():
-    *requests, body = json.loads(run(ROOT, COSTS))
+    *requests, body = json.loads(run_program(ROOT, COSTS))
     without_run_times = body.replace(',"ran_ms":0', "")
 
-    assert [*requests, without_run_times] == json.loads(run(released_package("85f78b7e"), COSTS))
+    assert [*requests, without_run_times] == json.loads(
+        run_program(released_package("85f78b7e"), COSTS)
+    )

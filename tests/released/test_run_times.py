@@ -5,9 +5,8 @@ from datetime import timedelta
 from buquet import Worker, connect
 from buquet.core import timing
 from buquet.testing import FakeClock
-from tests.cli.commands.test_report import run_on
-from tests.released.code import released_package
-from tests.released.test_resume import run
+from tests.released.code import released_package, run_program
+from tests.support.commands import run_on
 
 AGAIN = """
 import sys
@@ -44,7 +43,7 @@ def test_an_attempt_of_0_5_does_not_show_the_time_of_an_earlier_one(tmp_path):
         ids = [queue.submit("job", max_retries=retries).id for retries in (0, 0, 1)]
         worker.drain()
 
-        run(released_package("85f78b7e"), AGAIN, url, *ids[:2])
+        run_program(released_package("85f78b7e"), AGAIN, url, *ids[:2])
 
         ran = [timing.ran(queue.get(task_id), queue.now()) for task_id in ids]
         assert ran == [timedelta(seconds=seconds) for seconds in (0.022, 3, 3)]

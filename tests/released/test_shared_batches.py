@@ -1,8 +1,5 @@
 """A released process reads correctly what this code writes into its batches, or refuses it."""
 
-import os
-import subprocess
-import sys
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -10,30 +7,6 @@ import pytest
 from buquet import Registry, RescheduleError, RetryPolicy, Worker, connect
 from buquet.testing import FakeClock
 from tests.released import RELEASES
-from tests.released.code import released_package
-
-
-@pytest.fixture
-def queue(tmp_path):
-    with connect(path=tmp_path / "queue.db") as queue:
-        yield queue
-
-
-@pytest.fixture
-def old(tmp_path):
-    def evaluate(commit, expression):
-        script = f"import buquet; queue = buquet.connect(path='queue.db'); print({expression})"
-        return subprocess.run(
-            [sys.executable, "-c", script],
-            env=os.environ | {"PYTHONPATH": str(released_package(commit))},
-            cwd=tmp_path,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            text=True,
-            check=False,
-        ).stdout.strip()
-
-    return evaluate
 
 
 def test_the_first_release_gets_a_large_payload_or_an_error(queue, old, monkeypatch):

@@ -23,6 +23,7 @@ from buquet.store.sqlite import SqliteStore
 from buquet.testing.clock import START
 from tests.dashboard.browser import Browser
 from tests.support.helpers import World, wait_until
+from tests.support.values import nested
 
 Spoil = Callable[[Any], None]
 
@@ -42,11 +43,6 @@ class Placed(World):
 @pytest.fixture(params=["in a first entry", "in an object"])
 def world(request: pytest.FixtureRequest) -> World:
     return Placed(is_object=request.param == "in an object")
-
-
-@pytest.fixture
-def queue(world: World) -> Queue:
-    return world.queue()
 
 
 def document_of(world: World, task: Task) -> Any:
@@ -85,13 +81,6 @@ def of_type(task_type: str) -> Spoil:
         document["task_type"] = document["tasks"][0]["task_type"] = task_type
 
     return spoil
-
-
-def nested(levels: int) -> Any:
-    value: Any = 0
-    for _ in range(levels):
-        value = [value]
-    return value
 
 
 SPOILT: dict[str, Spoil] = {

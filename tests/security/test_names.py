@@ -35,11 +35,6 @@ TRICKS = [
 ]
 
 
-@pytest.fixture
-def queue() -> Queue:
-    return World().queue()
-
-
 @pytest.mark.parametrize("name", TRICKS)
 def test_a_task_type_that_plays_tricks_is_refused_before_anything_is_written(
     queue: Queue, name: str

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Callable, Iterator
-from pathlib import Path
+from collections.abc import Callable
 from typing import Any
 
 import pytest
 from typer.testing import CliRunner
 
-from buquet import Queue, connect
+from buquet import Queue
 from buquet.cli.app import app
 from buquet.core.keys import batch_key, worker_key
 from tests.cli.terminal import on_terminal, without_colours
@@ -37,14 +36,8 @@ ALL = "".join(trick for trick, _ in TRICKS.values())
 
 
 @pytest.fixture
-def url(tmp_path: Path) -> str:
-    return f"sqlite:///{tmp_path / 'queue.db'}"
-
-
-@pytest.fixture
-def queue(url: str) -> Iterator[Queue]:
-    with connect(url) as queue:
-        yield queue
+def queue(sqlite_queue):
+    return sqlite_queue
 
 
 def poison(queue: Queue, trick: str) -> str:

@@ -1,7 +1,6 @@
 from __future__ import annotations
 
 import threading
-from contextlib import suppress
 from queue import SimpleQueue
 from typing import Any
 
@@ -18,6 +17,7 @@ from buquet.store import (
     check_store,
 )
 from buquet.store import check as checks
+from tests.support.broken_stores import RevivesWhatWasDeleted, WritesAfterItsTest
 from tests.support.stub import Answer, Stub, error, listing, written
 
 
@@ -217,11 +217,6 @@ def test_a_store_that_ignores_a_condition_once_gets_no_second_chance(number):
         check_store(Glitching("condition ignored", number))
 
 
-class RevivesWhatWasDeleted(MemoryStore):
-    def put(self, key, body, **condition):
-        return super().put(key, body, **(condition if self.get(key) else {}))
-
-
 def test_a_store_that_updates_missing_objects_runs_tasks_but_is_not_pruned():
     store = RevivesWhatWasDeleted()
 
@@ -249,23 +244,6 @@ def test_a_store_that_reads_from_a_cache_does_not_name_versioning():
 def _patient_races(monkeypatch):
     """On a busy machine, a writer may be late without waiting for the store."""
     monkeypatch.setattr(checks, "RACE_SECONDS", 60)
-
-
-class WritesAfterItsTest(MemoryStore):
-    """Tests one kind of condition, and writes only when a rival has tested it too."""
-
-    def __init__(self, racy):
-        super().__init__()
-        self.racy, self.rivals = racy, threading.Barrier(2)
-
-    def put(self, key, body, **condition):
-        if not condition.get(self.racy) or threading.current_thread() is threading.main_thread():
-            return super().put(key, body, **condition)
-        stored = self.get(key)
-        with suppress(threading.BrokenBarrierError):
-            self.rivals.wait(timeout=10)
-        is_met = (stored and stored.etag) == condition.get("if_match")
-        return super().put(key, body) if is_met else Conflict()
 
 
 @pytest.mark.usefixtures("_patient_races")

@@ -9,6 +9,7 @@ import re
 import sys
 import threading
 from collections.abc import Callable, Hashable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from inspect import CO_GENERATOR
 from types import FrameType
@@ -234,3 +235,32 @@ def work(worker: Worker) -> None:
                     run.poller.poll_once()
         finally:
             run.stopper.release_remaining_claims()
+
+
+def cancel_before_the_payload_is_read(monkeypatch, queue, task):
+    def get(store, key, **options):
+        if key.startswith("payloads/") and pending:
+            queue.cancel(pending.pop().id)
+        return real(store, key, **options)
+
+    pending = [task]
+    real = type(queue.store).get
+    monkeypatch.setattr(type(queue.store), "get", get)
+
+
+def raising(error: Exception) -> Callable[[Any], None]:
+    def handler(input: Any) -> None:
+        raise error
+
+    return handler
+
+
+@contextmanager
+def at_work(worker: Worker) -> Iterator[None]:
+    with ThreadPoolExecutor(1) as pool:
+        run = pool.submit(worker.run)
+        try:
+            yield
+        finally:
+            worker.stop(at_once=True)
+            run.result(30)

@@ -3,8 +3,6 @@
 import gc
 import sys
 
-import pytest
-
 from buquet import Worker, connect
 from buquet.worker.jobs import CallHooks
 
@@ -26,11 +24,6 @@ def calls_per_task(act):
         sys.setprofile(None)
         gc.enable()
     return calls / TASKS
-
-
-@pytest.fixture
-def url(tmp_path):
-    return f"sqlite:///{tmp_path / 'queue.db'}"
 
 
 def submit_all(queue):

@@ -12,11 +12,6 @@ from buquet import InvalidOptions, RescheduleError, RetryPolicy, TaskExpired, Ta
 from tests.support.helpers import World
 
 
-@pytest.fixture
-def world() -> World:
-    return World()
-
-
 def worker_with(world: World, handler: Any, task_type: str = "job", **settings: Any) -> Worker:
     worker = Worker(world.queue(seed=2), check=False, **settings)
     worker.task(task_type)(handler)

@@ -1,7 +1,5 @@
 """A forked child does not wait for a lock that another thread of its parent held."""
 
-import os
-import signal
 import threading
 
 import pytest
@@ -11,21 +9,9 @@ from buquet import connect
 from buquet.concurrency.shield import shielded
 from buquet.events import metrics
 from buquet.process import stderr
+from tests.integration.processes import finishes_in_child
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
-
-
-def finishes_in_child(act):
-    pid = os.fork()
-    if pid == 0:
-        signal.signal(signal.SIGALRM, signal.SIG_DFL)
-        signal.alarm(5)
-        try:
-            act()
-            os._exit(0)
-        finally:
-            os._exit(1)
-    return os.waitpid(pid, 0)[1] == 0
 
 
 @pytest.mark.parametrize("name", ["log", "store", "shield"])

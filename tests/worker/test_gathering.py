@@ -20,11 +20,6 @@ from buquet.worker.run.run import Run
 from tests.support.helpers import World, change_task, work
 
 
-@pytest.fixture
-def world() -> World:
-    return World()
-
-
 def batch_writes(store: FaultyStore) -> int:
     return sum(call.op == "put" and call.key.startswith("tasks/") for call in store.calls)
 

@@ -157,11 +157,6 @@ def test_what_waits_for_a_limit_in_a_batch_that_is_held_is_offered_when_it_opens
     assert world.statuses()[several[1].id] is TaskStatus.RUNNING
 
 
-@pytest.fixture
-def world() -> World:
-    return World()
-
-
 def with_past(world: World, task_id: str, lost_count: int) -> None:
     """Let a task have been with so many dying workers."""
 

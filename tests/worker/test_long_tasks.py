@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import random
 import threading
 from collections import Counter
 from datetime import timedelta
@@ -11,21 +10,28 @@ from typing import Any
 
 import pytest
 
-from buquet import Queue, RetryPolicy, TaskContext, TaskStatus, Worker
+from buquet import RetryPolicy, TaskContext, TaskStatus, Worker
 from buquet.core import transitions
 from buquet.core.index import PARK_AFTER_RUNNING_FOR, PARK_AHEAD_BY
-from buquet.core.keys import CONTROL, batch_key, minute_of
-from buquet.core.model import Batch, Task
+from buquet.core.keys import CONTROL, batch_key
 from buquet.testing import FakeClock, FaultyStore
 from buquet.worker.claim.claimed_batch import RESULT_DELAY_SECONDS
 from buquet.worker.jobs import Claim, Outcome
 from buquet.worker.run.run import Run
+from tests.support.held_tasks import (
+    BEAT,
+    hold,
+    is_ahead,
+    live,
+    look_into_next,
+    only_batch,
+    parked,
+    submit,
+)
 from tests.support.helpers import World, work
 
 LOOPS = 3
 """The threads of a worker that wait for a time: poller, heartbeat, watchdog."""
-
-BEAT = timedelta(seconds=20)
 
 
 class LongWork:
@@ -119,73 +125,10 @@ def test_parking_takes_two_puts_a_batch_every_nine_minutes() -> None:
 # --- in one thread
 
 
-@pytest.fixture
-def world() -> World:
-    return World()
-
-
-def hold(queue: Queue, tasks: int = 1, **settings: Any) -> Run:
-    """A worker that has claimed so many tasks of a batch and runs none of them yet."""
-    worker = Worker(queue, check=False, **settings)
-    worker.task("job")(lambda input: input)
-    if tasks > 1:
-        worker._registry.usage.note_duration("job", 0.001)  # so that it prefetches
-    run = worker._new_run()
-    run.heartbeat.beat()
-    look_into_next(run)
-    assert len(run.claims.all()) == tasks
-    return run
-
-
-def look_into_next(run: Run) -> None:
-    """Poll, and look into the first batch that was found."""
-    run.poller.poll_once()
-    claimed = run.dispatcher._claimed.copy()
-    run.dispatcher._claimed.clear()
-    candidate = run.dispatcher.next(block=False)
-    assert candidate is not None
-    run.pool.do(candidate)
-    run.dispatcher._claimed.extendleft(reversed(claimed))
-
-
-def live(world: World, run: Run, span: timedelta) -> None:
-    """Let time pass for a worker that has nothing to do but its heartbeats."""
-    for _ in range(span // BEAT):
-        world.clock.advance(seconds=BEAT.total_seconds())
-        run.heartbeat.beat()
-        run.claims.refresh()
-
-
 def finish_one(run: Run) -> None:
     job = run.dispatcher.next(block=False)
     assert isinstance(job, Claim)
     run.pool.do(job)
-
-
-def submit(world: World, tasks: int, **options: Any) -> list[Task]:
-    # Each queue draws its ids from a seed: two of the same seed would draw the same.
-    queue = world.queue(seed=random.getrandbits(32))
-    return queue.submit_many([("job", each) for each in range(tasks)], **options)
-
-
-def only_batch(world: World) -> Batch:
-    (batch,) = world.batches()
-    assert world.missing_entries() == set()
-    return batch
-
-
-def is_ahead(world: World) -> bool:
-    return only_batch(world).due > minute_of(world.clock.now())
-
-
-def parked(world: World, tasks: int = 1, **options: Any) -> tuple[Run, FaultyStore]:
-    """A worker whose long work has just been parked, and its store."""
-    submit(world, tasks, **options)
-    store = FaultyStore(world.store)
-    run = hold(world.queue(store, seed=2), tasks)
-    live(world, run, PARK_AFTER_RUNNING_FOR)
-    assert is_ahead(world)
-    return run, store
 
 
 def test_a_damaged_batch_does_not_keep_requests_from_the_tasks_of_others(world: World) -> None:

@@ -17,16 +17,6 @@ from tests.support.helpers import World
 
 
 @pytest.fixture
-def world() -> World:
-    return World()
-
-
-@pytest.fixture
-def queue(world: World) -> Queue:
-    return world.queue()
-
-
-@pytest.fixture
 def worker(queue: Queue) -> Worker:
     return Worker(queue, check=False)
 

@@ -19,11 +19,6 @@ TOLD = "The worker can't start yet, and will try again: queue.db is locked by ot
 
 
 @pytest.fixture
-def world() -> World:
-    return World()
-
-
-@pytest.fixture
 def store(world: World) -> FaultyStore:
     return FaultyStore(world.store)
 

@@ -70,11 +70,6 @@ def refusing(prefix: str) -> Callable[[Call], None]:
 
 
 @pytest.fixture
-def world() -> World:
-    return World()
-
-
-@pytest.fixture
 def store(world: World) -> AilingStore:
     return AilingStore(world)
 

@@ -24,11 +24,6 @@ from tests.support.helpers import World, work
 SOON = RetryPolicy(initial_seconds=1, jitter=0)
 
 
-@pytest.fixture
-def world() -> World:
-    return World()
-
-
 def run_one(world: World, handler: Callable[..., Any], **options: Any) -> Any:
     """Run a task once, and return it."""
     task = world.queue().submit("job", 1, **options)

@@ -19,11 +19,6 @@ from buquet.worker.execute.context import MAX_PROGRESS_TEXT_CHARS
 from tests.support.helpers import World, wait_until, work
 
 
-@pytest.fixture
-def world() -> World:
-    return World()
-
-
 def run(world: World, handler: Callable[[Any, Worker], Any], **options: Any) -> str:
     """Run one task whose handler gets its context and its worker; return its id."""
     task = world.queue().submit("job", 1, **options)

@@ -42,11 +42,6 @@ class Refusing(FaultyStore):
 
 
 @pytest.fixture
-def world() -> World:
-    return World()
-
-
-@pytest.fixture
 def store(world: World) -> Refusing:
     return Refusing(world.store)
 

@@ -16,7 +16,7 @@ from buquet.clock import SystemClock
 from buquet.store import MemoryStore
 from buquet.testing import FakeClock, FaultyStore
 from tests.support.helpers import PAGE, World, shrink_pages, work
-from tests.sweeper.test_sweeper import claim
+from tests.support.leases import claim
 
 
 @pytest.fixture(autouse=True)

@@ -12,16 +12,7 @@ from buquet.core.keys import READY, batch_key, new_batch_id, worker_key
 from buquet.store import PAGE
 from buquet.worker.messages import Candidate
 from tests.support.helpers import World
-
-
-@pytest.fixture
-def world() -> World:
-    return World()
-
-
-@pytest.fixture
-def queue(world: World) -> Queue:
-    return world.queue()
+from tests.support.values import nested
 
 
 def rewrite(world: World, task: Task, **fields: Any) -> None:
@@ -32,13 +23,6 @@ def rewrite(world: World, task: Task, **fields: Any) -> None:
     document = json.loads(stored.body)
     document["tasks"][0] |= fields
     world.store.put(key, json.dumps(document).encode())
-
-
-def nested(levels: int) -> Any:
-    value: Any = 0
-    for _ in range(levels):
-        value = [value]
-    return value
 
 
 def record(worker_id: str) -> bytes:

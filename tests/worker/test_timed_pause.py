@@ -7,19 +7,8 @@ import pytest
 
 from buquet import InvalidOptions, RetryableError, StoreAccessDenied
 from buquet.core.keys import CONTROL
-from tests.support.helpers import World
 
 SCOPES = [{}, {"task_type": "ok"}, {"queue_name": "default"}]
-
-
-@pytest.fixture
-def world():
-    return World()
-
-
-@pytest.fixture
-def queue(world):
-    return world.queue()
 
 
 def stored_pauses(world):

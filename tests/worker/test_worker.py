@@ -8,7 +8,6 @@ import signal
 import subprocess
 import sys
 import threading
-from collections.abc import Callable
 from contextlib import nullcontext
 from datetime import timedelta
 from pathlib import Path
@@ -35,25 +34,13 @@ from buquet.core.keys import batch_key
 from buquet.core.payload import MAX_PAYLOAD_BYTES
 from buquet.store import MemoryStore
 from buquet.testing import FaultyStore
-from tests.support.helpers import World, work
-
-
-@pytest.fixture
-def world() -> World:
-    return World()
+from tests.support.helpers import World, raising, work
 
 
 def worker_with(world: World, handler: Any, **settings: Any) -> Worker:
     worker = Worker(world.queue(seed=2), check=False, **settings)
     worker.task("job")(handler)
     return worker
-
-
-def raising(error: BaseException) -> Callable[[Any], None]:
-    def handler(input: Any) -> None:
-        raise error
-
-    return handler
 
 
 @pytest.mark.parametrize(

@@ -3,8 +3,8 @@ import json
 import pytest
 
 from buquet import connect
-from tests.cli.commands.test_workers import record
 from tests.fleet.fleet import PRICES
+from tests.support.workers import write_heartbeat
 
 
 @pytest.fixture
@@ -49,7 +49,7 @@ def test_a_source_without_a_queue_is_no_backup(cli, url, backup, tmp_path, exist
 
 
 def test_it_tells_of_live_workers_on_either_side(cli, queue, url, backup):
-    record(queue)
+    write_heartbeat(queue)
 
     assert "The source is in use" in cli("copy", url, backup).stderr
     assert "The target has live workers" in cli("copy", backup, url).stderr

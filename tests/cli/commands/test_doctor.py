@@ -23,12 +23,11 @@ from buquet.core.attempts import RecentAttempts, as_milliseconds
 from buquet.store import walk
 from buquet.testing import FakeClock
 from buquet.version import VERSION
-from tests.cli.commands.test_workers import TASK, record
 from tests.cli.terminal import on_terminal, without_colours
-from tests.client.test_prune import CarelessStore
-from tests.store.test_check import RevivesWhatWasDeleted, WritesAfterItsTest
+from tests.support.broken_stores import CarelessStore, RevivesWhatWasDeleted, WritesAfterItsTest
 from tests.support.s3_servers import S3Server
 from tests.support.stub import ENDPOINT, Answer, Stub, error
+from tests.support.workers import RUNNING_TASK_ID, write_heartbeat
 
 Cli = Callable[..., Any]
 
@@ -40,7 +39,7 @@ def levels(result: Any) -> dict[str, str]:
 
 def test_a_sound_queue_passes_and_is_left_as_it_was(cli: Cli, queue: Queue) -> None:
     queue.submit("email")
-    record(queue, version=VERSION)
+    write_heartbeat(queue, version=VERSION)
     before = list(walk(queue.store, ""))
 
     result = cli("doctor")
@@ -91,7 +90,7 @@ def test_what_keeps_tasks_waiting_is_warned_of(cli: Cli, queue: Queue, url: str)
     assert warnings.keys() == {"workers", "due tasks", "pauses"}
     assert "of type mail" in warnings["due tasks"]
     assert "more workers" not in warnings["due tasks"]
-    record(queue, task_types=("mail",))
+    write_heartbeat(queue, task_types=("mail",))
     assert "Start more workers" in cli("doctor").stdout
 
 
@@ -107,7 +106,7 @@ def test_what_keeps_tasks_waiting_is_warned_of(cli: Cli, queue: Queue, url: str)
 def test_more_workers_are_not_advised_for_tasks_that_they_could_not_start(queue, url, pause, told):
     with connect(url, clock=FakeClock(queue.now() - timedelta(hours=1))) as earlier:
         earlier.submit("email")
-    record(
+    write_heartbeat(
         queue, held_back=() if pause is not None else ("email",), queue_by_type={"email": "default"}
     )
     if pause is not None:
@@ -120,7 +119,7 @@ def test_more_workers_are_not_advised_for_tasks_that_they_could_not_start(queue,
 
 
 def test_a_task_type_that_no_worker_has_a_handler_for_is_warned_of(cli: Cli, queue: Queue) -> None:
-    record(queue)
+    write_heartbeat(queue)
     queue.submit("email")
     queue.submit("emial")
 
@@ -368,7 +367,7 @@ def test_a_chosen_queue_without_a_worker_is_warned_of_as_by_stats(cli, queue):
     notify = tasks.task("email", other_queues=["bulk"])(lambda: None)
     tasks.bind(queue)
     notify.submit()
-    record(queue)
+    write_heartbeat(queue)
     assert levels(cli("doctor"))["handlers"] == "ok"
 
     notify.using(queue_name="bulk").submit()
@@ -377,10 +376,12 @@ def test_a_chosen_queue_without_a_worker_is_warned_of_as_by_stats(cli, queue):
 
 
 def stall(queue, seconds, **changes):
-    running = [f"{TASK[:-1]}{number}" for number in range(8)]
+    running = [f"{RUNNING_TASK_ID[:-1]}{number}" for number in range(8)]
     names = dict.fromkeys(running, "email") | {running[0]: "export"}
     since = queue.now() - timedelta(seconds=seconds)
-    record(queue, running=running, names=names, stalled_since=since, version=VERSION, **changes)
+    write_heartbeat(
+        queue, running=running, names=names, stalled_since=since, version=VERSION, **changes
+    )
 
 
 def test_hung_threads_are_named_and_more_workers_are_not_advised(cli, queue, url):
@@ -430,7 +431,7 @@ def test_a_type_is_named_if_many_of_its_last_attempts_have_failed(
             for mark in "x."
         }
         attempts = (RecentAttempts("email", failed=times["x"], completed=times["."]),)
-        record(queue, id=f"worker-{number}", attempts=attempts)
+        write_heartbeat(queue, id=f"worker-{number}", attempts=attempts)
 
     result = cli("doctor")
 
@@ -446,7 +447,11 @@ def test_a_type_is_named_if_many_of_its_last_attempts_have_failed(
 def test_long_tasks_that_report_progress_are_not_taken_to_hang(cli, queue, reporting, age, level):
     queue.submit("email")
     report = Progress(0.5, "", queue.now() - timedelta(seconds=age))
-    stall(queue, 3600, progress={f"{TASK[:-1]}{number}": report for number in range(reporting)})
+    stall(
+        queue,
+        3600,
+        progress={f"{RUNNING_TASK_ID[:-1]}{number}": report for number in range(reporting)},
+    )
 
     assert levels(cli("doctor"))["threads"] == level
 

@@ -14,17 +14,15 @@ from typing import Any
 
 import pytest
 from hypothesis import strategies as st
-from typer.testing import CliRunner
 
 from buquet import PermanentError, Queue, Worker, connect
-from buquet.cli.app import app
-from buquet.cli.session import Site, within
 from buquet.store import MemoryStore
 from buquet.testing import FakeClock, FaultyStore
-from tests.cli.commands.test_workers import record
 from tests.cli.terminal import on_terminal, without_colours
 from tests.fuzz.effort import for_examples
+from tests.support.commands import run_on
 from tests.support.large_queue import LargeQueue
+from tests.support.workers import write_heartbeat
 
 ERRORS = {"refuse": PermanentError, "break": ValueError}
 
@@ -50,14 +48,6 @@ FILTERS = st.sampled_from(
         *(["--status", "failed", "--status", "expired"], ["--retrying"], ["--until", "1m"]),
     ]
 )
-
-
-def run_on(queue: Queue, *arguments: str) -> Any:
-    """Run a command on a queue that has a fake clock."""
-    with within(Site(queue, "")):
-        done = CliRunner().invoke(app, list(arguments))
-    assert done.exit_code == 0, done.output
-    return done
 
 
 def play(queue: Queue, clock: FakeClock, plans: list[dict[str, Any]]) -> None:
@@ -277,7 +267,7 @@ def test_the_spelling_to_try_finds_the_task(cli, queue, typed):
 
 
 def test_a_live_worker_knows_the_spelling_of_a_type(cli, queue):
-    record(queue, task_types=("sync.index",), queue_by_type={"sync.index": "default"})
+    write_heartbeat(queue, task_types=("sync.index",), queue_by_type={"sync.index": "default"})
 
     assert cli("list", "--type=index").stderr.endswith("try: --type sync.index\n")
     assert cli("list", "--type=sync.index", "--arg=to=ann").stderr == "No tasks match.\n"

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from buquet import Queue
-from tests.cli.commands.test_workers import claim
 from tests.support.helpers import wait_until
+from tests.support.workers import claim_task
 
 JOBS = """
 from buquet import Worker, connect
@@ -89,7 +89,7 @@ def test_a_sweep_calls_each_hook_once(line: str, queue: Queue, tmp_path: Path) -
     call = {"task": "store.tasks.fax", "args": [], "kwargs": {}, "backend": "default"}
     due = queue.submit(task_type, call)
     queue.submit(task_type, call, ttl_seconds=0)
-    claim(queue, queue.submit(task_type, call, max_retries=0).id, lease=timedelta(0))
+    claim_task(queue, queue.submit(task_type, call, max_retries=0).id, lease=timedelta(0))
 
     with subprocess.Popen(
         [sys.executable, "-m", *line.split()],

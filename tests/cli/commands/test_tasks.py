@@ -13,7 +13,7 @@ import pytest
 from buquet import Queue, TaskStatus, Worker, connect
 from buquet.store.sqlite import SqliteStore
 from buquet.testing import FakeClock
-from tests.cli.commands.test_workers import claim, record
+from tests.support.workers import claim_task, write_heartbeat
 
 Cli = Callable[..., Any]
 
@@ -450,7 +450,7 @@ def test_list_takes_several_statuses(cli: Cli, queue: Queue) -> None:
 def test_status_says_that_no_worker_has_a_handler_for_a_waiting_task(
     cli: Cli, queue: Queue
 ) -> None:
-    record(queue)
+    write_heartbeat(queue)
     served, unserved = queue.submit("email"), queue.submit("emial")
 
     assert cli("status", served.id).stderr == ""
@@ -459,9 +459,9 @@ def test_status_says_that_no_worker_has_a_handler_for_a_waiting_task(
 
 def test_status_shows_the_lease_that_the_worker_has_renewed(cli: Cli, queue: Queue) -> None:
     task = queue.submit("email")
-    claim(queue, task.id)
+    claim_task(queue, task.id)
     until = queue.now() + timedelta(days=1)
-    record(queue, running=(task.id,), lease_expires_at=until)
+    write_heartbeat(queue, running=(task.id,), lease_expires_at=until)
 
     shown = cli("status", task.id).stdout
     told = json.loads(cli("status", task.id, "--json").stdout)
@@ -472,11 +472,11 @@ def test_status_shows_the_lease_that_the_worker_has_renewed(cli: Cli, queue: Que
 
 def test_status_says_that_a_running_task_has_lost_its_worker(cli: Cli, queue: Queue) -> None:
     task = queue.submit("email")
-    claim(queue, task.id)
+    claim_task(queue, task.id)
 
     assert "lease expired" not in cli("status", task.id).stderr
     late = queue.submit("email")
-    claim(queue, late.id, lease=timedelta(0))
+    claim_task(queue, late.id, lease=timedelta(0))
     assert cli("status", late.id).stderr == (
         "Its worker's lease expired. Another worker will take over the task.\n"
     )

@@ -13,16 +13,16 @@ from buquet.cli.commands.live import _screen_lines
 from buquet.core import texts
 from buquet.core.keys import minute_of
 from buquet.core.records import Ended
-from tests.cli.commands.test_workers import claim, record
 from tests.cli.terminal import without_colours
+from tests.support.workers import claim_task, write_heartbeat
 
 Cli = Callable[..., Any]
 
 
 def test_the_screen_shows_what_waits_and_what_runs(queue: Queue) -> None:
     waits, runs = queue.submit("mail"), queue.submit("pay")
-    claim(queue, runs.id)
-    record(queue, running=(runs.id,))
+    claim_task(queue, runs.id)
+    write_heartbeat(queue, running=(runs.id,))
     queue.pause("mail")
 
     for width in (80, 200):
@@ -36,7 +36,9 @@ def test_the_screen_shows_what_waits_and_what_runs(queue: Queue) -> None:
 
 def test_it_shows_how_many_tasks_have_ended_in_the_last_minutes(queue: Queue) -> None:
     now = minute_of(queue.now())
-    record(queue, ended=(Ended(now - 5, 100), Ended(now - 4, 20), Ended(now, 10, failed=3)))
+    write_heartbeat(
+        queue, ended=(Ended(now - 5, 100), Ended(now - 4, 20), Ended(now, 10, failed=3))
+    )
 
     lines = [line.plain for line in _screen_lines(queue, 200)]
 

@@ -17,8 +17,7 @@ from buquet.cli.session import Session
 from buquet.process.exits import exit_code_of
 from buquet.process.logs import LogFormat
 from buquet.process.service import Service
-from tests.cli.conftest import WORKER_MODULE
-from tests.process.test_running import read_until, start
+from tests.support.commands import WORKER_MODULE, read_until, start_command
 
 Cli = Callable[..., Any]
 
@@ -233,7 +232,7 @@ def test_a_worker_that_is_stopped_during_its_import_ends_in_order(
         "import sys, threading\nprint('here', file=sys.stderr, flush=True)\n"
         "try:\n    threading.Event().wait()\nexcept Exception:\n    pass\n"
     )
-    with start(environment, tmp_path, "worker", "slow:worker") as running:
+    with start_command(environment, tmp_path, "worker", "slow:worker") as running:
         read_until(running, "here")
         running.send_signal(number)
         running.communicate(timeout=30)
@@ -271,7 +270,7 @@ def test_a_worker_restarts_when_its_source_changes(
 ) -> None:
     write(tmp_path / "reloaded.py", RELOADED)
     write(tmp_path / "answer.py", "ANSWER = 1")
-    with start(environment, tmp_path, "worker", "reloaded:worker", "--reload") as running:
+    with start_command(environment, tmp_path, "worker", "reloaded:worker", "--reload") as running:
         read_until(running, "has started")
         first = ask(queue)
         write(tmp_path / "answer.py", "ANSWER = ")

@@ -4,95 +4,54 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
-from attrs import evolve
-
 from buquet import Queue
-from buquet.core import transitions
-from buquet.core.model import Batch
-from buquet.core.records import Progress, WorkerRecord
-from buquet.core.transitions import Facts
+from buquet.core.records import Progress
 from tests.cli.terminal import on_terminal, without_colours
-from tests.support.helpers import change_task
+from tests.support.workers import RUNNING_TASK_ID, claim_task, write_heartbeat
 
 Cli = Callable[..., Any]
-TASK = "f4a02db0-bac2-41de-b8d8-2bd6bc620000"
-
-
-def record(queue: Queue, **changes: Any) -> WorkerRecord:
-    """Have a worker be there that gave a sign of life three seconds ago."""
-    beat = queue.now() - timedelta(seconds=3)
-    made = WorkerRecord(
-        id="web-1-4711-3eaf65",
-        host="web-1",
-        pid=4711,
-        threads=8,
-        task_types=("email",),
-        started_at=beat - timedelta(hours=1),
-        heartbeat_at=beat,
-        lease_expires_at=beat + timedelta(minutes=1),
-        running=(TASK,),
-    )
-    made = evolve(made, **changes)
-    queue.ledger.workers.write(made, None)
-    return made
-
-
-def claim(queue: Queue, task_id: str, *, lease: timedelta = timedelta(minutes=1)) -> None:
-    """Have that worker claim a task."""
-
-    def edit(batch: Batch, facts: Facts) -> Batch:
-        mine = evolve(facts, by="web-1-4711-3eaf65")
-        until = facts.now + lease
-        return change_task(
-            batch,
-            task_id,
-            mine,
-            lambda task: transitions.claim(task, mine, lease_id="l", lease_expires_at=until),
-        )
-
-    queue.ledger.change(task_id, edit)
 
 
 def test_workers_are_lines_in_a_pipe(cli: Cli, queue: Queue) -> None:
     beat = queue.now() - timedelta(seconds=3)
-    record(queue, heartbeat_at=beat)
+    write_heartbeat(queue, heartbeat_at=beat)
     lapsed = {"lease_expires_at": queue.now(), "heartbeat_at": beat, "running": ()}
-    record(queue, id="web-2-1-aaaaaa", host="web-2", **lapsed)
+    write_heartbeat(queue, id="web-2-1-aaaaaa", host="web-2", **lapsed)
 
     shown = [line.split("\t") for line in cli("workers").stdout.splitlines()]
 
     seen = beat.strftime("%Y-%m-%dT%H:%M:%SZ")
     assert shown == [
-        ["web-1-4711-3eaf65", "web-1", "4711", "8", "healthy", seen, TASK],
+        ["web-1-4711-3eaf65", "web-1", "4711", "8", "healthy", seen, RUNNING_TASK_ID],
         ["web-2-1-aaaaaa", "web-2", "4711", "8", "lapsed", seen, "-"],
     ]
 
 
 def test_workers_in_json_have_all_that_is_known(cli: Cli, queue: Queue) -> None:
-    progress = {TASK: Progress(0.4, "rows", queue.now())}
-    record(queue, progress=progress, counters={"completed": 3})
+    progress = {RUNNING_TASK_ID: Progress(0.4, "rows", queue.now())}
+    write_heartbeat(queue, progress=progress, counters={"completed": 3})
 
     (told,) = json.loads(cli("workers", "--json").stdout)
 
     assert told["state"] == "healthy"
-    assert told["running"] == [TASK]
-    assert told["progress"][TASK]["fraction"] == 0.4
+    assert told["running"] == [RUNNING_TASK_ID]
+    assert told["progress"][RUNNING_TASK_ID]["fraction"] == 0.4
     assert told["counters"] == {"completed": 3}
 
 
 def test_workers_are_a_table_with_their_tasks_on_a_terminal(
     environment: dict[str, str], queue: Queue, tmp_path: Path
 ) -> None:
-    progress = {TASK: Progress(0.4, "rows 400 of 1000 \x1b[2J" + 80 * "x", queue.now())}
-    record(queue, progress=progress)
-    record(queue, id="w" * 80, running=(TASK,) * 12)
-    record(queue, id="gone", lease_expires_at=queue.now())
+    progress = {RUNNING_TASK_ID: Progress(0.4, "rows 400 of 1000 \x1b[2J" + 80 * "x", queue.now())}
+    write_heartbeat(queue, progress=progress)
+    write_heartbeat(queue, id="w" * 80, running=(RUNNING_TASK_ID,) * 12)
+    write_heartbeat(queue, id="gone", lease_expires_at=queue.now())
 
     shown = without_colours(on_terminal(environment, "workers", folder=tmp_path)).splitlines()
 
     assert shown[0].startswith("WORKER ")
     assert {"healthy", "lapsed"} <= {line.split()[-1] for line in shown}
-    assert any(f"  {TASK}   40%  rows 400 of 1000 \\x1b[2Jxx" in line for line in shown)
+    assert any(f"  {RUNNING_TASK_ID}   40%  rows 400 of 1000 \\x1b[2Jxx" in line for line in shown)
     assert "  and 2 more" in shown
     assert max(len(line) for line in shown) <= 80
 
@@ -100,8 +59,8 @@ def test_workers_are_a_table_with_their_tasks_on_a_terminal(
 def test_what_a_lapsed_worker_ran_is_not_shown_as_running(
     cli: Cli, queue: Queue, environment: dict[str, str], tmp_path: Path
 ) -> None:
-    progress = {TASK: Progress(0.07, "rows 7 of 100", queue.now())}
-    record(queue, lease_expires_at=queue.now(), progress=progress)
+    progress = {RUNNING_TASK_ID: Progress(0.07, "rows 7 of 100", queue.now())}
+    write_heartbeat(queue, lease_expires_at=queue.now(), progress=progress)
 
     shown = without_colours(on_terminal(environment, "workers", folder=tmp_path)).splitlines()
     (told,) = json.loads(cli("workers", "--json").stdout)
@@ -109,13 +68,13 @@ def test_what_a_lapsed_worker_ran_is_not_shown_as_running(
     assert shown[1].split()[3] == "0"
     assert shown[2:] == ["  had 1 task at its last heartbeat; other workers take over"]
     assert cli("workers").stdout.endswith("\t-\n")
-    assert (told["running"], told["progress"], told["last_running"]) == ([], {}, [TASK])
+    assert (told["running"], told["progress"], told["last_running"]) == ([], {}, [RUNNING_TASK_ID])
 
 
 def test_threads_that_were_lost_are_shown(
     queue: Queue, environment: dict[str, str], tmp_path: Path
 ) -> None:
-    record(queue, counters={"lost_threads": 3, "completed": 7})
+    write_heartbeat(queue, counters={"lost_threads": 3, "completed": 7})
 
     shown = without_colours(on_terminal(environment, "workers", folder=tmp_path))
 
@@ -132,8 +91,10 @@ def test_a_progress_that_is_no_fraction_is_shown_as_the_nearest_that_is(
     cli: Cli, queue: Queue
 ) -> None:
     task = queue.submit("email")
-    claim(queue, task.id)
-    record(queue, running=(task.id,), progress={task.id: Progress(1e308, "rows", queue.now())})
+    claim_task(queue, task.id)
+    write_heartbeat(
+        queue, running=(task.id,), progress={task.id: Progress(1e308, "rows", queue.now())}
+    )
 
     assert f"{task.id}=100%" in cli("workers").stdout
     assert "progress: 100% rows" in cli("status", task.id).stdout
@@ -142,7 +103,7 @@ def test_a_progress_that_is_no_fraction_is_shown_as_the_nearest_that_is(
 def test_only_a_task_that_is_done_is_shown_at_100_percent(
     cli: Cli, queue: Queue, environment: dict[str, str], tmp_path: Path
 ) -> None:
-    record(queue, progress={TASK: Progress(0.999, "rows", queue.now())})
+    write_heartbeat(queue, progress={RUNNING_TASK_ID: Progress(0.999, "rows", queue.now())})
 
-    assert f"{TASK}=99%" in cli("workers").stdout
-    assert f"{TASK}   99%  rows" in on_terminal(environment, "workers", folder=tmp_path)
+    assert f"{RUNNING_TASK_ID}=99%" in cli("workers").stdout
+    assert f"{RUNNING_TASK_ID}   99%  rows" in on_terminal(environment, "workers", folder=tmp_path)

@@ -17,8 +17,8 @@ import pytest
 from attrs import evolve
 
 from buquet.core.records import Progress
-from tests.cli.commands.test_workers import claim, record
 from tests.support.helpers import World
+from tests.support.workers import claim_task, write_heartbeat
 
 Cli = Callable[..., Any]
 
@@ -56,9 +56,9 @@ def names(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> dict[str, str]:
     waiting = queue.submit("shop.mail", ttl=timedelta(minutes=4))
     queue.submit("a.task.type.that.is.far.too.long.for.a.line", delay=timedelta(days=1))
     running = queue.submit("shop.report")
-    claim(queue, running.id)
+    claim_task(queue, running.id)
     progress = {running.id: Progress(0.4, "rows 400 of 1000", queue.now())}
-    record(queue, running=(running.id,), progress=progress)
+    write_heartbeat(queue, running=(running.id,), progress=progress)
     queue.schedules.save("nightly", "shop.report", {"region": "eu"}, cron="0 3 * * *", ttl="next")
 
     monkeypatch.setattr(

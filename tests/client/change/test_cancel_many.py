@@ -27,11 +27,6 @@ from buquet.testing import Crash, FaultyStore
 from tests.support.helpers import World
 
 
-@pytest.fixture
-def world() -> World:
-    return World()
-
-
 @contextmanager
 def running(world: World, number: int) -> Iterator[list[Task]]:
     """So many tasks of type `slow`; the first is running while the block is."""

@@ -5,21 +5,15 @@ from collections import Counter
 import pytest
 from typer.testing import CliRunner
 
-from buquet import CannotReplay, Worker, connect
+from buquet import CannotReplay, Worker
 from buquet.cli.app import app
 from buquet.cli.commands import changes
 from tests.support.helpers import World
 
 
 @pytest.fixture
-def url(tmp_path):
-    return f"sqlite:///{tmp_path / 'queue.db'}"
-
-
-@pytest.fixture
-def queue(url):
-    with connect(url) as queue:
-        yield queue
+def queue(sqlite_queue):
+    return sqlite_queue
 
 
 @pytest.fixture

@@ -3,22 +3,9 @@
 import pytest
 
 from buquet import InvalidOptions, Queue
+from tests.support.values import AWKWARD_HEADER_VALUES
 
-TYPED = [
-    "7",
-    "77",
-    "7 ",
-    "%",
-    "_",
-    "a=b",
-    "A=B",
-    "Zoë",
-    "Zoe\u0308",
-    "' OR 1 --",
-    '<b>"\\</b>',
-    "[red]",
-]
-VALUES = [*TYPED, "", "a\nb\0\x7f", "\u2028😀", "\ud800"]
+VALUES = [*AWKWARD_HEADER_VALUES, "", "a\nb\0\x7f", "\u2028😀", "\ud800"]
 
 
 @pytest.mark.parametrize("input", [None, 2**70])  # a huge number takes another JSON encoder

@@ -25,7 +25,7 @@ from buquet.client.query.report import report_on
 from buquet.core import keys
 from buquet.store import journal, walk
 from buquet.worker.registration import first_record
-from tests.dashboard.test_large_queues import ids_on, look
+from tests.dashboard.browser import ids_on, open_page
 from tests.support.bucket import Bucket, assert_same_tasks
 from tests.support.helpers import PAGE, shrink_pages
 
@@ -168,7 +168,7 @@ def test_a_report_of_a_day_takes_the_same_requests_at_any_age():
 def test_the_lists_of_the_dashboard_take_the_same_requests_at_any_age(query, filters):
     def open_list(bucket):
         queue = bucket.queue()
-        page = look(queue, f"/tasks{query}")
+        page = open_page(queue, f"/tasks{query}")
         requests = queue.store.requests.copy()
         assert_same_tasks([queue.get(each) for each in ids_on(page)], bucket.stored(**filters), 50)
         assert "Search further" not in page.text
@@ -207,7 +207,7 @@ def test_ten_times_the_past_changes_add_few_requests(filters):
 @pytest.mark.long
 @pytest.mark.usefixtures("is_small")
 def test_past_changes_leave_the_first_page_of_the_dashboard_full():
-    assert len(ids_on(look(after_repeats(150).queue(), "/tasks?status=completed"))) == 50
+    assert len(ids_on(open_page(after_repeats(150).queue(), "/tasks?status=completed"))) == 50
 
 
 @pytest.mark.long
@@ -232,7 +232,7 @@ def test_many_retrying_tasks_leave_the_page_of_completed_ones_full(bucket):
         queue.submit_many([("mail", "retry")] * 95, batch_size=1, retry_policy=RetryPolicy(600))
         drain(queue)
 
-    assert len(ids_on(look(bucket.queue(), "/tasks?status=completed"))) == 50
+    assert len(ids_on(open_page(bucket.queue(), "/tasks?status=completed"))) == 50
 
 
 def follow(queue, since, between_polls=()):
@@ -457,7 +457,7 @@ def test_the_first_page_of_the_dashboard_is_full_just_after_the_upgrade(bucket):
     work_for(bucket, 15)
     queue = bucket.queue()
 
-    page = look(queue, "/tasks")
+    page = open_page(queue, "/tasks")
 
     assert_same_tasks([queue.get(each) for each in ids_on(page)], bucket.stored(), 50)
     assert "Only part of this queue was searched" not in page.text

@@ -5,15 +5,9 @@ from datetime import timedelta
 import pytest
 
 from buquet import InvalidOptions, Registry, Worker, connect
-from tests.cli.commands.test_workers import record
-from tests.support.helpers import World
+from tests.support.workers import write_heartbeat
 
 QUEUES = {"send": "mail", "resize": "video"}
-
-
-@pytest.fixture
-def world():
-    return World()
 
 
 @pytest.fixture
@@ -42,14 +36,14 @@ def test_the_process_that_started_last_decides(world, queue):
     old = Registry()
     old.task("send", queue_name="old")(lambda: None)
     old.bind(queue)
-    record(queue, id="b", queue_by_type={"send": "older"})
+    write_heartbeat(queue, id="b", queue_by_type={"send": "older"})
     assert types(queue, "old") == ["send"]
 
     world.clock.advance(seconds=10)
-    record(queue, id="a", queue_by_type=QUEUES, started_at=queue.now())
+    write_heartbeat(queue, id="a", queue_by_type=QUEUES, started_at=queue.now())
     assert types(queue, "mail") == ["django:mail", "send"]
 
-    record(
+    write_heartbeat(
         queue,
         id="c",
         queue_by_type={"send": "lost"},
@@ -68,7 +62,7 @@ def test_a_bulk_change_leaves_out_the_types_of_unknown_queues_and_says_so(queue,
 
 @pytest.mark.parametrize("name", ["post", ["mail", "post"], "", [], "*", 5])
 def test_an_unknown_or_empty_name_is_refused(queue, name):
-    record(queue, queue_by_type=QUEUES)
+    write_heartbeat(queue, queue_by_type=QUEUES)
     calls = [queue.cancel_many, queue.stats, lambda **given: list(queue.list(**given))]
     calls.append(lambda **given: queue.prune(older_than=timedelta(days=1), **given))
 
@@ -93,7 +87,7 @@ def test_a_wrong_name_does_not_pause_or_resume_everything(queue, given):
 
 
 def test_stats_count_one_queue_with_its_workers_and_pauses(queue):
-    record(queue, queue_by_type=QUEUES, task_types=("resize",))
+    write_heartbeat(queue, queue_by_type=QUEUES, task_types=("resize",))
     queue.pause(queue_name=["mail", "video"])
 
     mail, every = queue.stats(queue_name="mail"), queue.stats()
@@ -107,7 +101,7 @@ def test_stats_count_one_queue_with_its_workers_and_pauses(queue):
 
 
 def test_a_sweep_blames_the_pause_and_prune_deletes_only_one_queue(world, queue):
-    record(
+    write_heartbeat(
         queue,
         queue_by_type=QUEUES,
         task_types=tuple(QUEUES),

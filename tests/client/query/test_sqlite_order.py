@@ -20,16 +20,11 @@ from buquet.client.query.selection import Selection
 from buquet.clock import EPOCH
 from buquet.core import codec, index, keys
 from buquet.testing import FakeClock
-from tests.cli.commands.test_workers import claim
-from tests.dashboard.test_large_queues import ids_on, look
+from tests.dashboard.browser import ids_on, open_page
 from tests.support.large_queue import LargeQueue
+from tests.support.workers import claim_task
 
 HOUR = 3600
-
-
-@pytest.fixture
-def clock() -> FakeClock:
-    return FakeClock()
 
 
 @pytest.fixture
@@ -65,7 +60,7 @@ def test_a_new_failure_is_first_although_older_ones_have_keys_that_ran_since(fil
         run(file, "sync", "pass", unique=str(key))
 
     assert ids_of(file, status="failed") == failed[::-1]
-    assert ids_on(look(file, "/tasks?status=failed")) == failed[:-51:-1]
+    assert ids_on(open_page(file, "/tasks?status=failed")) == failed[:-51:-1]
     file.archive_many(status="failed", limit=1)
     assert ids_of(file, status="archived") == failed[-1:]
 
@@ -119,7 +114,7 @@ def test_parking_does_not_change_the_order_of_running_tasks(file: Queue) -> None
     for _ in range(60):
         file.store.clock.advance(1)
         running.append(file.submit("import").id)
-        claim(file, running[-1])
+        claim_task(file, running[-1])
     file.store.clock.advance(index.PARK_AFTER_RUNNING_FOR.total_seconds())
     for task_id in reversed(running):
         file.store.clock.advance(1)

@@ -55,11 +55,6 @@ class Gated(FaultyStore):
 
 
 @pytest.fixture
-def world() -> World:
-    return World()
-
-
-@pytest.fixture
 def store(world: World) -> Gated:
     return Gated(world.store)
 

@@ -5,12 +5,6 @@ from datetime import timedelta
 import pytest
 
 from buquet import InvalidOptions, UniqueConflict
-from tests.support.helpers import World
-
-
-@pytest.fixture
-def world():
-    return World()
 
 
 def save(queue, text, **options):

@@ -15,11 +15,6 @@ from tests.support.helpers import World
 
 
 @pytest.fixture
-def world() -> World:
-    return World()
-
-
-@pytest.fixture
 def queue(world: World) -> Queue:
     """A queue whose submits say in which language they were made."""
     queue = world.queue()

@@ -67,11 +67,6 @@ def pairs(count: int, task_type: str = "ok") -> Iterator[tuple[str, Any]]:
     return ((task_type, number) for number in range(count))
 
 
-@pytest.fixture
-def world() -> World:
-    return World()
-
-
 # --- one
 
 

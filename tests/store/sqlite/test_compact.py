@@ -2,21 +2,18 @@
 
 import json
 import os
-import sqlite3
-import subprocess
-import sys
-from contextlib import closing
 
 import pytest
 from typer.testing import CliRunner
 
-from buquet import Worker, connect
+from buquet import connect
 from buquet.cli.app import app
 from buquet.errors import StoreNotFound
 from buquet.store.sqlite.compact import compact
 from buquet.store.sqlite.pool import CREATE_TABLE
 from tests.released import RELEASES
 from tests.released.code import released_package
+from tests.store.sqlite.files import RELEASED, fill, python, query, rows
 
 KILLED = """
 import os, sqlite3, sys
@@ -36,42 +33,9 @@ sqlite3.connect = connect
 compact(Path(sys.argv[1]))
 """
 
-RELEASED = """
-from buquet import Worker, connect
-queue = connect("sqlite:///queue.db")
-worker = Worker(queue)
-worker.task("mail")(lambda input, context: 7)
-print(queue.submit("mail", 1).id)
-worker.drain()
-"""
-
-
-def query(path, text):
-    with closing(sqlite3.connect(path)) as connection:
-        return connection.execute(text).fetchall()
-
-
-def rows(path):
-    return query(path, "SELECT * FROM buquet_objects ORDER BY key")
-
 
 def overhead(path):
     return path.stat().st_size / sum(len(body) for *_, body in rows(path))
-
-
-def fill(path, count=100):
-    with connect(f"sqlite:///{path}") as queue:
-        worker = Worker(queue)
-        worker.task("mail")(lambda input, context: None)
-        for _ in range(count):
-            queue.submit("mail", "x" * 200)
-        worker.drain()
-    return path
-
-
-def python(*arguments, **options):
-    command = [sys.executable, *map(str, arguments)]
-    return subprocess.run(command, capture_output=True, text=True, check=False, **options)
 
 
 @pytest.fixture

@@ -15,7 +15,7 @@ from buquet.store.sqlite.pool import CREATE_TABLE
 from scripts.bench import history
 from tests.released import RELEASES
 from tests.released.code import released_package
-from tests.store.sqlite.test_compact import RELEASED, fill, python, query, rows
+from tests.store.sqlite.files import RELEASED, fill, python, query, rows
 
 KILLED = """
 import os, sqlite3, sys

@@ -1,6 +1,4 @@
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
 from datetime import timedelta
 from pathlib import Path
 
@@ -22,14 +20,3 @@ def queue(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Queue]:
 @pytest.fixture
 def worker(queue: Queue) -> Worker:
     return Worker(queue, app.tasks, threads=1, lease=timedelta(seconds=3), sweep_interval=None)
-
-
-@contextmanager
-def at_work(worker: Worker) -> Iterator[None]:
-    with ThreadPoolExecutor(1) as pool:
-        run = pool.submit(worker.run)
-        try:
-            yield
-        finally:
-            worker.stop(at_once=True)
-            run.result(30)

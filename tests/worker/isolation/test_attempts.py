@@ -10,9 +10,8 @@ import pytest
 
 from buquet import Queue, RetryPolicy, Worker, connect
 from buquet.worker.execute.isolation.channel import MAX_SOCKET_WAIT_SECONDS
-from tests.support.helpers import wait_until
+from tests.support.helpers import at_work, wait_until
 from tests.worker.isolation import app
-from tests.worker.isolation.conftest import at_work
 
 
 def test_one_child_runs_task_after_task_and_logs_to_the_workers_handlers(

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from buquet import Queue
-from tests.worker.isolation.test_starting import python
+from tests.worker.isolation.scripts import python
 
 MANAGE = """
 import socket, sys

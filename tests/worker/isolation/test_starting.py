@@ -2,8 +2,6 @@
 
 import json
 import os
-import subprocess
-import sys
 from contextlib import nullcontext
 from pathlib import Path
 
@@ -12,23 +10,9 @@ import pytest
 from buquet import ConfigurationError, Queue, Worker, connect
 from buquet.store.s3 import S3Store
 from tests.integration.processes import end, worker_process
-from tests.support.helpers import wait_until
+from tests.support.helpers import at_work, wait_until
 from tests.worker.isolation import app
-from tests.worker.isolation.conftest import at_work
-
-
-def python(folder: Path, command: str, code: int = 0) -> str:
-    ran = subprocess.run(
-        [sys.executable, *command.split()],
-        cwd=folder,
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=False,
-    )
-    assert ran.returncode == code, ran.stderr
-    return ran.stdout + ran.stderr
-
+from tests.worker.isolation.scripts import python
 
 SCRIPT = """
 from buquet import Registry, Worker, connect

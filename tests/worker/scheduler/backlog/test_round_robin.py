@@ -1,5 +1,6 @@
 """The rules for tenants, one at a time. tests/fleet/test_tenants.py shows them together."""
 
+import math
 from functools import cache
 
 import pytest
@@ -7,6 +8,8 @@ from attrs import evolve
 
 from buquet.core.records import WorkerRecord
 from buquet.worker.jobs import Claim
+from tests.simulation.faults.planting import altered, returns, skip
+from tests.support.planted_faults import ROUND_ROBIN, RULES, caught
 from tests.worker.scheduler.driver import MOMENT, NOW, Driver, task
 
 cached_task = cache(task)
@@ -378,3 +381,44 @@ def test_a_large_batch_is_not_prefetched_while_another_tenant_has_a_small_one(na
     worker.usage.note_duration("plain", 1)
 
     assert len(worker.reserve(worker.read(), 20).tasks) == claims
+
+
+PLANTED_FAULTS = [
+    caught(
+        "a lone claim is waived for any number of tenants",
+        f"{ROUND_ROBIN}.RoundRobin._waive_lone_claim",
+        lambda waive, round_robin, place: waive(
+            altered(round_robin, "_tenants_with_several_claims", 0), place
+        ),
+        test_only_one_tenant_gets_a_second_thread_before_another_has_one,
+    ),
+    caught(
+        "thread time does not count",
+        f"{ROUND_ROBIN}.RoundRobin.charge_attempt",
+        skip,
+        test_tenants_get_equal_time,
+    ),
+    caught(
+        "a turn costs nothing",
+        f"{ROUND_ROBIN}.RoundRobin.charge_turn",
+        skip,
+        test_tasks_that_take_no_time_still_take_turns,
+    ),
+    caught(
+        "debts have no bound",
+        f"{ROUND_ROBIN}.MAX_LAG_SECONDS",
+        math.inf,
+        test_a_tenant_owes_half_a_minute_at_most,
+    ),
+    caught(
+        "starts of a rate go by thread time",
+        f"{RULES}.rate_spacing",
+        returns(0),
+        test_under_a_spent_rate_tenants_get_equal_starts,
+    ),
+]
+
+
+@pytest.mark.parametrize("fault", PLANTED_FAULTS)
+def test_a_planted_fault_is_found(request, fault):
+    fault.assert_fails_its_test(request)

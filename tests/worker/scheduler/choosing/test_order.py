@@ -6,6 +6,8 @@ from buquet.core.slots import LimitRecord
 from buquet.worker.messages import ScanKind
 from buquet.worker.scheduler.backlog import table
 from buquet.worker.scheduler.choosing.order import LOWER_PRIORITY_WAIT_SECONDS
+from tests.simulation.faults.planting import skip, with_altered
+from tests.support.planted_faults import ORDER, READS, RESERVATIONS, caught
 from tests.worker.scheduler.driver import Driver, task
 
 
@@ -112,3 +114,30 @@ def test_a_lower_priority_leaves_the_slot_to_a_batch_that_is_being_read():
 
     assert not for_lower.tasks
     assert for_higher.tasks == [urgent]
+
+
+PLANTED_FAULTS = [
+    caught(
+        "a batch that has lost a race is passed",
+        f"{RESERVATIONS}.settle",
+        with_altered("_order.make_lower_priorities_wait", skip),
+        test_a_lower_priority_waits_a_moment_for_a_claim_that_has_lost_a_race,
+    ),
+    caught(
+        "a batch that another thread is writing is passed",
+        f"{READS}.end",
+        with_altered("_order.make_lower_priorities_wait", skip),
+        test_a_lower_priority_waits_for_a_batch_that_another_thread_is_writing,
+    ),
+    caught(
+        "a batch that is being read is passed under its limit",
+        f"{ORDER}.Order.wait_for_rivals_being_read",
+        with_altered("make_lower_priorities_wait", skip),
+        test_a_lower_priority_leaves_the_slot_to_a_batch_that_is_being_read,
+    ),
+]
+
+
+@pytest.mark.parametrize("fault", PLANTED_FAULTS)
+def test_a_planted_fault_is_found(request, fault):
+    fault.assert_fails_its_test(request)

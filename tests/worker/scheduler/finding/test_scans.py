@@ -12,6 +12,7 @@ from buquet.ledger.due_entries import IN_EACH_SHARD, select_due_entries
 from buquet.store.sqlite import SqliteStore
 from buquet.worker.scheduler.backlog import table
 from tests.support.helpers import World, wait_until, work
+from tests.support.planted_faults import caught
 
 
 @pytest.fixture(
@@ -142,3 +143,24 @@ def test_on_sqlite_a_write_wakes_an_idle_worker_and_nothing_else_does(tmp_path):
         finally:
             worker.stop()
             thread.join(30)
+
+
+def _beyond_older_keys(seek, after, since, until):
+    found, entry = seek(after, since, until), keys.parse_entry(after)
+    leaves_shard = found and entry and entry.micros is not None and entry.position > until
+    return f"{found[:-1]}g" if leaves_shard else found
+
+
+PLANTED_FAULTS = [
+    caught(
+        "a seek skips the keys of older formats",
+        "core.keys.next_list_after_key",
+        _beyond_older_keys,
+        test_seeking_misses_no_entry_of_either_format,
+    ),
+]
+
+
+@pytest.mark.parametrize("fault", PLANTED_FAULTS)
+def test_a_planted_fault_is_found(request, fault, memory_store):
+    fault.assert_fails_its_test(request, store=memory_store)

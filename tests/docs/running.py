@@ -1,0 +1,37 @@
+"""Run the manual's examples."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import django
+
+from tests.docs.reading import ROOT, blocks
+
+
+def for_this_django(code: str) -> str:
+    """Change the code of the page as it says that Django 5.2 needs it."""
+    if django.VERSION >= (6, 0):
+        return code
+    return code.replace("from django.tasks", "from django_tasks").replace(
+        '["shop", ', '["shop", "django_tasks", '
+    )
+
+
+def run_block(page, part, folder):
+    """Run the one `sh` block of a page that contains `part`."""
+    (commands,) = [each for each in blocks(page, "sh") if part in each]
+    path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+    ours = {"PATH": path, "PYTHONPATH": str(ROOT), "BUQUET_URL": "sqlite:///queue.db"}
+    run = subprocess.run(
+        ["bash", "-euo", "pipefail", "-c", commands],
+        cwd=folder,
+        env=os.environ | ours,
+        capture_output=True,
+        text=True,
+        check=False,
+        timeout=120,
+    )
+    assert run.returncode == 0, run.stderr
+    return run.stdout
