@@ -46,7 +46,7 @@ settings.load_profile("buquet")
 gc.set_threshold(30_000, 20, 20)
 
 # Whoever imports the part for Django needs it, such as the tests of all docstrings.
-os.environ.setdefault("DJANGO_SETTINGS_MODULE", "tests.contrib.django_site.settings")
+os.environ.setdefault("DJANGO_SETTINGS_MODULE", "tests.contrib.django.project.settings")
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -23,7 +23,7 @@ from buquet.cli.session import Site, within
 from buquet.contrib.django import submit_on_commit, tasks
 from buquet.contrib.django.queues import site_registry_hooks
 from tests.contract.ways import DIFFERENCES
-from tests.contrib.django_site.outbox import outbox_installed
+from tests.contrib.django.project.outbox import outbox_installed
 
 IMPORTS = """
 import time
@@ -37,7 +37,7 @@ from buquet import *
 DJANGO = """
 from buquet.contrib.django import tasks
 from buquet.contrib.django.worker import make_worker
-from tests.contrib.django_site.shop.tasks import task
+from tests.contrib.django.project.shop.tasks import task
 """
 
 PLAIN = """
@@ -147,7 +147,9 @@ class App:
         return getattr(self.module, "worker", None) or self.module.make_worker()
 
     def _configure_django(self, options):
-        importlib.import_module("tests.contrib.django_site.shop.tasks")  # or it would be forgotten
+        importlib.import_module(
+            "tests.contrib.django.project.shop.tasks"
+        )  # or it would be forgotten
         self._patch.setattr(tasks, "_included", [])
         for name in ("handlers", "_aliases", "schedules"):
             self._patch.setattr(tasks, name, {})

@@ -10,7 +10,7 @@ from django.test import override_settings
 from buquet import Queue
 from buquet.contrib.django import queues
 from buquet.store import MemoryStore
-from tests.contrib.django_site.settings import BACKEND
+from tests.contrib.django.project.settings import BACKEND
 from tests.support.bucket import BucketView
 
 ALIASES = ("default", "far")

@@ -33,9 +33,9 @@ from buquet.contrib.django import callbacks, compat, get_queue, queues, submit_o
 from buquet.contrib.django.outbox import backlog, commit, table
 from buquet.errors import StoreUnclear
 from tests.contrib.buckets import ALIASES, WatchedBucket, new_buckets, number_in
-from tests.contrib.django_site.outbox import outbox_installed
-from tests.contrib.django_site.settings import BACKEND
-from tests.contrib.django_site.shop.tasks import add, thumbnail
+from tests.contrib.django.project.outbox import outbox_installed
+from tests.contrib.django.project.settings import BACKEND
+from tests.contrib.django.project.shop.tasks import add, thumbnail
 
 
 def only(*ways):

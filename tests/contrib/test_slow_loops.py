@@ -14,7 +14,7 @@ from buquet.contrib.django import get_queue, submit_on_commit
 from buquet.contrib.flask import Buquet
 from buquet.store import MemoryStore
 from tests.contrib.buckets import new_buckets
-from tests.contrib.django_site.outbox import outbox_installed
+from tests.contrib.django.project.outbox import outbox_installed
 
 ROUND_TRIP = 0.25
 

@@ -21,7 +21,7 @@ def test_the_page_sums_up_what_matches(browser: Browser, queue: Queue) -> None:
 
     assert "mail 2 p50 0ms p95 0ms p50 0ms p95 0ms pay 1 0 of 1 met (0%)" in page.text
     assert "pay submitted too late 1" in page.text
-    assert "mail PermanentError test_lists.py:" in page.text
+    assert "mail PermanentError failures.py:" in page.text
     assert "only a part" not in page.text
     assert "/queue/tasks?since=7d&type=pay" in {each["href"] for each in page.elements("a")}
     assert [each["action"] for each in page.elements("form")] == ["/queue/report"]

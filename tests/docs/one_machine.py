@@ -10,7 +10,7 @@ from pathlib import Path
 import psutil
 
 from tests.docs.reading import ROOT, blocks
-from tests.integration.processes import await_true
+from tests.support.processes import await_true
 from tests.support.s3_servers import free_ports
 
 PAGE = ROOT / "docs" / "one-machine.md"

@@ -8,7 +8,7 @@ import yaml
 from buquet import connect
 from tests.docs.one_machine import PAGE, Machine, add_the_code_of_the_page
 from tests.docs.reading import blocks
-from tests.integration.processes import await_true
+from tests.support.processes import await_true
 
 MAIL = """
 globals().pop("MAILERS", None)

@@ -18,8 +18,8 @@ from django.test import override_settings
 from buquet import Worker, connect
 from buquet.contrib.flask import Buquet
 from tests.docs.reading import ROOT, python_under
-from tests.integration.processes import await_true
 from tests.support.mail_server import ApiSession, MailServer, Session
+from tests.support.processes import await_true
 
 PAGE = ROOT / "docs/outages.md"
 [RETRYING] = python_under(PAGE, "Retrying until it is back")

@@ -11,8 +11,8 @@ from tests.docs.one_machine import PAGE as ONE_MACHINE
 from tests.docs.one_machine import Machine, add_the_code_of_the_page
 from tests.docs.reading import ROOT, blocks, python_under
 from tests.docs.running import run_block
-from tests.integration.processes import await_true
 from tests.support.mail_server import MailServer
+from tests.support.processes import await_true
 
 PAGE = ROOT / "docs/outages.md"
 PATIENCE = 90

@@ -12,7 +12,7 @@ import pytest
 from buquet import connect
 from tests.docs.reading import ROOT, blocks, blocks_in
 from tests.docs.terminals import Terminals
-from tests.integration.processes import await_true
+from tests.support.processes import await_true
 from tests.support.s3_servers import free_ports
 
 pytestmark = pytest.mark.long

@@ -27,8 +27,8 @@ from buquet.store.names import url_of
 from buquet.testing.conformance import ForkConformance, StoreConformance
 from scripts.soak import Settings, soak
 from tests.docs.reading import ROOT
-from tests.integration.processes import await_true
 from tests.support import fault_proxy
+from tests.support.processes import await_true
 from tests.support.s3_servers import S3Server, free_ports
 from tests.support.store_plugins import installing_plugins
 

@@ -29,9 +29,9 @@ from sqlalchemy.orm import Session
 from buquet import Worker, connect
 from buquet.contrib.sqlalchemy import submit_on_commit
 from tests.docs.reading import ROOT, python_under
-from tests.integration.processes import await_true
 from tests.support.mail_server import MailServer
 from tests.support.marks import heavy
+from tests.support.processes import await_true
 
 BACKLOG = 100
 """Fewer letters than this, or rows of a large customer, are refilled."""

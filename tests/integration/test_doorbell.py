@@ -12,9 +12,9 @@ import pytest
 from buquet import Queue
 from buquet.core.doorbell import BUSY_RING_GAP_SECONDS
 from buquet.core.keys import DOORBELL
-from tests.integration.processes import await_true, worker_process
 from tests.support import fault_proxy
 from tests.support.fault_proxy import Fault, failing
+from tests.support.processes import await_true, worker_process
 from tests.support.s3_servers import new_prefix
 
 APP = """

@@ -18,11 +18,11 @@ import pytest
 
 from buquet import Queue, TaskContext, Worker
 from buquet.store import patience
-from tests.integration.processes import WORKER, await_true, end, worker_process
 from tests.integration.traffic import READ_TIMEOUT, TOTAL, Traffic, ends
 from tests.support import fault_proxy
 from tests.support.commands import read_until
 from tests.support.fault_proxy import Fault, failing
+from tests.support.processes import WORKER, await_true, end, worker_process
 from tests.support.s3_servers import (
     S3Server,
     ServerProcess,

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from buquet import connect
-from tests.integration.processes import REPO, await_true
+from tests.support.processes import REPO, await_true
 
 
 class Site:

@@ -17,7 +17,8 @@ import psutil
 import pytest
 
 from buquet import Queue, RetryPolicy, TaskStatus, Worker, connect
-from tests.integration.processes import (
+from tests.support.helpers import at_work
+from tests.support.processes import (
     REPO,
     WORKER,
     as_process_1,
@@ -29,7 +30,6 @@ from tests.integration.processes import (
     suspend_between_writes,
     worker_process,
 )
-from tests.support.helpers import at_work
 
 WAITING = {"wait": True, "number": 7}
 

@@ -5,8 +5,8 @@ import os
 import pytest
 
 from buquet import RetryPolicy, connect
-from tests.integration.processes import await_true, end, worker_process
 from tests.support.marks import heavy
+from tests.support.processes import await_true, end, worker_process
 
 APP = """
 import os, time

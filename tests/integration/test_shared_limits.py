@@ -7,8 +7,8 @@ from contextlib import ExitStack
 import pytest
 
 from buquet import connect
-from tests.integration.processes import await_true, worker_process
 from tests.support.marks import heavy
+from tests.support.processes import await_true, worker_process
 
 APP = """
 import fcntl, os, signal, time

@@ -11,7 +11,8 @@ from pathlib import Path
 import pytest
 
 from buquet import Queue, connect
-from tests.integration.processes import (
+from tests.support import fault_proxy
+from tests.support.processes import (
     WORKER,
     await_runs,
     await_true,
@@ -19,7 +20,6 @@ from tests.integration.processes import (
     suspend_between_writes,
     worker_process,
 )
-from tests.support import fault_proxy
 from tests.support.s3_servers import new_prefix
 
 THREADS = 4

@@ -8,8 +8,8 @@ from random import Random
 import pytest
 
 from buquet import Worker, connect
-from tests.integration.processes import await_true, end, worker_process
 from tests.integration.tenant_app import declare
+from tests.support.processes import await_true, end, worker_process
 
 APP = """
 from buquet import Worker, connect

@@ -16,10 +16,10 @@ from buquet.testing import conformance
 from scripts.soak import REPO
 from scripts.try_bucket.cleanup import remove_all
 from scripts.try_bucket.trial import Trial
-from tests.integration.processes import await_true
 from tests.integration.try_bucket import among_others, run, verdict
 from tests.security import guarded
 from tests.support.marks import heavy
+from tests.support.processes import await_true
 from tests.support.proxy import Proxy
 from tests.support.s3_servers import missing, run_minio
 

@@ -16,7 +16,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from buquet import BuquetError, Queue, connect
 from buquet.process.exporter import serve
 from buquet.process.service import LOOPBACK
-from tests.integration.processes import WORKER, await_true, end, worker_process
+from tests.support.processes import WORKER, await_true, end, worker_process
 
 
 @pytest.fixture

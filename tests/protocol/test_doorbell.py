@@ -15,9 +15,9 @@ from buquet.errors import StoreAccessDenied
 from buquet.ledger.doorbell import PAUSE_AFTER_REFUSAL_SECONDS
 from buquet.store import MemoryStore
 from buquet.store.patience import RetryTimer
-from tests.integration.processes import finishes_in_child
 from tests.support.held_tasks import hold, parked
 from tests.support.helpers import World
+from tests.support.processes import finishes_in_child
 from tests.support.stub import Stub, error, written
 
 MINUTE = timedelta(minutes=1)

@@ -11,9 +11,9 @@ import pytest
 
 from buquet import Queue, Worker
 from buquet.core.keys import DOORBELL
-from tests.integration.processes import await_true
 from tests.released.code import released_package
 from tests.support.helpers import World
+from tests.support.processes import await_true
 from tests.support.s3_servers import new_prefix
 
 pytestmark = pytest.mark.long

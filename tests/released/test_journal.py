@@ -11,8 +11,8 @@ import pytest
 from buquet import Worker, connect
 from buquet.client.query.journal_reader import whole_since
 from buquet.store import journal
-from tests.integration.processes import await_true, end, worker_process
 from tests.released.code import released_package
+from tests.support.processes import await_true, end, worker_process
 
 APP = """
 from buquet import Worker, connect

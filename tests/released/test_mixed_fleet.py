@@ -14,10 +14,10 @@ from buquet.core import keys
 from buquet.store import walk
 from buquet.store.sqlite import SqliteStore
 from buquet.testing import FakeClock
-from tests.integration.processes import await_true, worker_process
 from tests.released.code import ROOT, released_package
 from tests.support.helpers import World
 from tests.support.marks import heavy
+from tests.support.processes import await_true, worker_process
 
 LARGE = "x" * 70_000
 

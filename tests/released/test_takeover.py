@@ -11,9 +11,9 @@ import pytest
 
 from buquet import connect
 from buquet.core import keys
-from tests.integration.processes import await_true, worker_process
 from tests.released import RELEASES
 from tests.released.code import ROOT, released_package
+from tests.support.processes import await_true, worker_process
 
 APP = """
 import json, os, sys, time

@@ -14,9 +14,9 @@ import pytest
 from attrs import frozen
 
 from buquet.store.s3 import S3Store
-from tests.integration.processes import await_true
 from tests.support import fault_proxy
 from tests.support.fault_proxy import Act, Exchange, Fault, FaultProxy, failing
+from tests.support.processes import await_true
 from tests.support.s3_servers import S3Server
 
 OLD, NEW = b"old" * 1000, b"new" * 1000

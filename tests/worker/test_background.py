@@ -13,7 +13,7 @@ from buquet import ConfigurationError, PermanentError, Registry, Worker, WorkerS
 from buquet.client.schedules import Periodic
 from buquet.worker import worker as worker_module
 from buquet.worker.timer import Timer
-from tests.integration.processes import await_true
+from tests.support.processes import await_true
 
 
 @pytest.fixture

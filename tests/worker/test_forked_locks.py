@@ -9,7 +9,7 @@ from buquet import connect
 from buquet.concurrency.shield import shielded
 from buquet.events import metrics
 from buquet.process import stderr
-from tests.integration.processes import finishes_in_child
+from tests.support.processes import finishes_in_child
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 

@@ -22,7 +22,7 @@ from buquet import (
 )
 from buquet.store import MemoryStore
 from buquet.testing import FaultyStore
-from tests.integration.processes import await_true
+from tests.support.processes import await_true
 
 pytestmark = pytest.mark.usefixtures("_no_garbage_collection")
 

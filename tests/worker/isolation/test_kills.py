@@ -10,8 +10,8 @@ import pytest
 
 from buquet import Queue, RetryPolicy, Worker
 from buquet.worker.execute.isolation import children
-from tests.integration.processes import as_process_1, end, worker_process
 from tests.support.helpers import at_work, wait_until
+from tests.support.processes import as_process_1, end, worker_process
 from tests.worker.isolation import app
 
 TARGET = "tests.worker.isolation.app:worker"

@@ -9,8 +9,8 @@ import pytest
 
 from buquet import ConfigurationError, Queue, Worker, connect
 from buquet.store.s3 import S3Store
-from tests.integration.processes import end, worker_process
 from tests.support.helpers import at_work, wait_until
+from tests.support.processes import end, worker_process
 from tests.worker.isolation import app
 from tests.worker.isolation.scripts import python
 

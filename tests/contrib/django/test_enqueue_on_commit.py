@@ -13,9 +13,9 @@ from buquet.contrib.django import compat, get_queue, on_commit, submit_on_commit
 from buquet.contrib.django.backend import BuquetBackend
 from buquet.contrib.django.outbox import commit, table
 from buquet.contrib.django.worker import make_worker
-from tests.contrib.django_site.outbox import outbox_installed
-from tests.contrib.django_site.settings import BACKEND
-from tests.contrib.django_site.shop.tasks import add
+from tests.contrib.django.project.outbox import outbox_installed
+from tests.contrib.django.project.settings import BACKEND
+from tests.contrib.django.project.shop.tasks import add
 
 SUBCLASS = f"{__name__}.CountingBackend"
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from buquet import Queue, TaskStatus, connect
-from tests.integration.processes import WORKER, await_running, await_runs, runs_of, worker_process
+from tests.support.processes import WORKER, await_running, await_runs, runs_of, worker_process
 from tests.support.s3_servers import S3Server
 
 TOTAL = 200

@@ -29,9 +29,9 @@ from buquet.contrib.django.outbox.relay import MAX_RECEIPTS_PER_BATCH, Relay
 from buquet.contrib.django.worker import make_worker
 from buquet.contrib.otel import instrument
 from buquet.core import keys
-from tests.contrib.django_site.outbox import outbox_installed
-from tests.contrib.django_site.settings import BACKEND
-from tests.contrib.django_site.shop.tasks import add, thumbnail
+from tests.contrib.django.project.outbox import outbox_installed
+from tests.contrib.django.project.settings import BACKEND
+from tests.contrib.django.project.shop.tasks import add, thumbnail
 from tests.released.code import ROOT, released_package
 from tests.support.mariadb import running_mariadb
 from tests.support.marks import heavy

@@ -29,8 +29,8 @@ from buquet.contrib.django.worker import make_worker
 from buquet.core import keys
 from buquet.core.iterables import read_iterators
 from buquet.testing import FakeClock, assert_submitted
-from tests.contrib.django_site.settings import BACKEND
-from tests.contrib.django_site.shop.tasks import add, note, task, thumbnail
+from tests.contrib.django.project.settings import BACKEND
+from tests.contrib.django.project.shop.tasks import add, note, task, thumbnail
 
 Deploy = Callable[[str], Any]
 

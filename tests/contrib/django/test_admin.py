@@ -16,8 +16,8 @@ from django.urls import path
 
 from buquet import Queue, RescheduleError, TaskStatus, Worker
 from buquet.contrib.django import get_queue
-from tests.contrib.django_site.settings import BACKEND
-from tests.contrib.django_site.shop.tasks import add, note
+from tests.contrib.django.project.settings import BACKEND
+from tests.contrib.django.project.shop.tasks import add, note
 from tests.docs.reading import ROOT, blocks
 
 HOME = "/admin/buquet/task/"
@@ -68,7 +68,7 @@ def test_tasks_are_shown_by_the_functions_that_they_call() -> None:
     result = add.enqueue(1, 2)
     browser = client("view_task")
 
-    path = "tests.contrib.django_site.shop.tasks.add"
+    path = "tests.contrib.django.project.shop.tasks.add"
     assert f">{path}</a>" in browser.get(f"{HOME}default/tasks").text.replace("<wbr>", "")
     page = browser.get(f"{HOME}default/tasks/{result.id}").text
     assert f"{path} {result.id[:8]}" in page

@@ -20,8 +20,8 @@ from buquet.contrib.django.backend import BuquetBackend
 from buquet.contrib.django.worker import make_worker
 from buquet.store.journal import Journal
 from buquet.testing import FakeClock
-from tests.contrib.django_site.settings import BACKEND
-from tests.contrib.django_site.shop.tasks import DONE, add, note, render, thumbnail
+from tests.contrib.django.project.settings import BACKEND
+from tests.contrib.django.project.shop.tasks import DONE, add, note, render, thumbnail
 from tests.support.workers import claim_task
 
 

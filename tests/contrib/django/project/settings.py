@@ -13,7 +13,7 @@ DATABASES = {
 }
 INSTALLED_APPS = [
     "buquet.contrib.django",
-    "tests.contrib.django_site.shop",
+    "tests.contrib.django.project.shop",
     "django.contrib.admin",
     "django.contrib.auth",
     "django.contrib.contenttypes",
@@ -39,7 +39,7 @@ TEMPLATES = [
         },
     }
 ]
-ROOT_URLCONF = "tests.contrib.django_site.urls"
+ROOT_URLCONF = "tests.contrib.django.project.urls"
 ALLOWED_HOSTS = ["testserver"]
 STATIC_URL = "static/"
 PASSWORD_HASHERS = ["django.contrib.auth.hashers.MD5PasswordHasher"]

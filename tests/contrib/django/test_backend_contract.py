@@ -24,9 +24,9 @@ from buquet.contrib.django.compat import (
 )
 from buquet.contrib.django.worker import make_worker
 from buquet.testing import FakeClock
-from tests.contrib.django_site.settings import BACKEND
-from tests.contrib.django_site.shop import tasks as shop
-from tests.contrib.django_site.shop.tasks import DONE, add, add_later, note
+from tests.contrib.django.project.settings import BACKEND
+from tests.contrib.django.project.shop import tasks as shop
+from tests.contrib.django.project.shop.tasks import DONE, add, add_later, note
 from tests.support.values import NOON
 
 

@@ -13,7 +13,7 @@ from buquet import connect
 from tests.docs.reading import ROOT
 
 SETTINGS = """
-from tests.contrib.django_site.settings import *
+from tests.contrib.django.project.settings import *
 
 BASE_DIR = Path(__file__).parent
 TASKS = {"default": {"BACKEND": BACKEND, "OPTIONS": {"path": BASE_DIR / "real.db"}}}
@@ -36,7 +36,7 @@ from buquet.contrib.django.compat import BaseTaskBackend
 from buquet.contrib.django.worker import make_worker
 from buquet.contrib.flask import Buquet
 from settings import BACKEND
-from tests.contrib.django_site.shop.tasks import add, order, thumbnail
+from tests.contrib.django.project.shop.tasks import add, order, thumbnail
 
 IMMEDIATE = {"BACKEND": BACKEND, "OPTIONS": {"url": "memory:", "immediate": True}}
 DJANGOS = {"BACKEND": BaseTaskBackend.__module__.replace("base", "immediate.ImmediateBackend")}
@@ -270,7 +270,7 @@ import django
 
 django.setup()
 
-from tests.contrib.django_site.shop.tasks import thumbnail
+from tests.contrib.django.project.shop.tasks import thumbnail
 
 
 def test():

@@ -30,9 +30,9 @@ from buquet.contrib.django.compat import (
 from buquet.contrib.django.site import get_queues
 from buquet.contrib.django.worker import make_worker
 from buquet.testing import FakeClock
-from tests.contrib.django_site.settings import BACKEND
-from tests.contrib.django_site.shop import tasks as shop
-from tests.contrib.django_site.shop.tasks import DONE, add, add_later, give, look, note, order
+from tests.contrib.django.project.settings import BACKEND
+from tests.contrib.django.project.shop import tasks as shop
+from tests.contrib.django.project.shop.tasks import DONE, add, add_later, give, look, note, order
 from tests.support.values import NOON
 
 
@@ -107,7 +107,7 @@ def test_a_failed_attempt_is_made_again_until_no_retries_are_left(
     (error,) = result.errors
     assert error.exception_class is shop.NoStock
     assert "Traceback" in error.traceback
-    assert "tests/contrib/django_site/shop/tasks.py" in error.traceback
+    assert "tests/contrib/django/project/shop/tasks.py" in error.traceback
     assert "NoStock: no bread left" in error.traceback
 
     clock.advance(minutes=1)

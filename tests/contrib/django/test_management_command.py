@@ -13,7 +13,7 @@ from typer.testing import CliRunner
 
 from buquet import connect
 from buquet.cli.app import app
-from tests.contrib.django_site.shop.tasks import task
+from tests.contrib.django.project.shop.tasks import task
 
 SETTINGS = """
 from pathlib import Path

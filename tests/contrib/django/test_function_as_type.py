@@ -3,7 +3,7 @@
 import pytest
 
 from buquet import InvalidOptions, connect
-from tests.contrib.django_site.shop.tasks import add, thumbnail
+from tests.contrib.django.project.shop.tasks import add, thumbnail
 
 
 @pytest.mark.parametrize(

@@ -24,8 +24,8 @@ import pytest
 
 from buquet import Sweeper, Worker, connect
 from tests.docs.reading import ROOT, blocks
-from tests.integration.processes import REPO, await_true, is_gone
 from tests.support.marks import heavy
+from tests.support.processes import REPO, await_true, is_gone
 from tests.support.s3_servers import free_ports
 
 pytestmark = pytest.mark.long

@@ -64,7 +64,7 @@ def owners() -> dict[str, list[Any]]:
     """The modules and classes of buquet, by name.
 
     The modules `queue`, `worker` and `context` are left out: in the documents these words are the
-    objects of a program, whose attributes tests/docs/test_names.py checks.
+    objects of a program, whose attributes tests/docs/test_public_names.py checks.
     """
     found: dict[str, list[Any]] = defaultdict(list)
     for each in pkgutil.walk_packages(buquet.__path__, "buquet."):

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from buquet import connect
-from tests.integration.processes import await_true, is_gone
+from tests.support.processes import await_true, is_gone
 
 MODULE = """
 import logging, multiprocessing, os, pathlib, threading
