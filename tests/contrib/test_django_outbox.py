@@ -10,7 +10,7 @@ import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from datetime import timedelta
 from itertools import count
 from unittest.mock import Mock, patch
@@ -35,6 +35,7 @@ from tests.contrib.django_site.shop.tasks import add, thumbnail
 from tests.released.code import ROOT, released_package
 from tests.support.mariadb import running_mariadb
 from tests.support.marks import heavy
+from tests.support.ports import refusing_port
 from tests.support.postgres import running_postgres
 
 HOUR = timedelta(hours=1)
@@ -352,11 +353,10 @@ def test_eager_retries_in_a_test_case_end_with_the_error_of_the_database(site, h
 def test_a_transaction_waits_once_for_a_store_that_is_down(site, hangs, monkeypatch, caplog):
     for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_EC2_METADATA_DISABLED"):
         monkeypatch.setenv(name, "true")
-    with socket.socket() as server:
-        server.bind(("127.0.0.1", 0))
+    with refusing_port() as port, ExitStack() as stack:
         if hangs:
-            server.listen()
-        endpoint = f"http://127.0.0.1:{server.getsockname()[1]}"
+            stack.enter_context(socket.create_server(("127.0.0.1", port)))
+        endpoint = f"http://127.0.0.1:{port}"
         with (
             backends(default={"url": "s3://bucket", "endpoint_url": endpoint, "give_up_after": 1}),
             patch.object(commit, "MAX_SUBMIT_WAIT_SECONDS", 0.1),

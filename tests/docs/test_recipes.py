@@ -18,6 +18,7 @@ from tests.docs.reading import ROOT, blocks_in
 from tests.support.bucket import Bucket
 from tests.support.helpers import wait_until
 from tests.support.marks import heavy
+from tests.support.ports import refusing_port
 
 PAGE = (ROOT / "docs/recipes.md").read_text("utf-8")
 OPENING, *RECIPES = PAGE.split("\n## ")
@@ -200,9 +201,8 @@ def test_retries_wait_as_listed(follow):
         waits[task.attempt] = round((task.available_at - task.updated_at).total_seconds())
         recipe.queue.run_now(task.id)
 
-    with socket.socket() as refusing, running(recipe.worker):
-        refusing.bind(("127.0.0.1", 0))
-        task = recipe.call_webhook.submit(f"http://127.0.0.1:{refusing.getsockname()[1]}", "paid")
+    with refusing_port() as port, running(recipe.worker):
+        task = recipe.call_webhook.submit(f"http://127.0.0.1:{port}", "paid")
         task = recipe.queue.wait(task.id, timeout=30)
 
     assert waits == recipe.WAITS

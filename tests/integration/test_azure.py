@@ -29,6 +29,7 @@ from scripts.soak import Settings, soak
 from tests.docs.reading import ROOT
 from tests.integration.processes import await_true
 from tests.support import fault_proxy
+from tests.support.ports import refusing_port
 from tests.support.s3_servers import S3Server, free_ports
 from tests.support.store_plugins import installing_plugins
 
@@ -122,9 +123,8 @@ def test_a_wrong_container_or_key_is_an_error(azurite, container, key, error):
 
 def test_an_error_shows_no_signature(azurite):
     signature = "sv=2024-11-04&sig=hunter2"
-    with socket.socket() as closed:
-        closed.bind(("127.0.0.1", 0))
-        account = f"http://127.0.0.1:{closed.getsockname()[1]}/trial"
+    with refusing_port() as port:
+        account = f"http://127.0.0.1:{port}/trial"
         queue = connect("az://queue", account_url=account, credential=signature, give_up_after=1)
         with queue, pytest.raises(StoreUnavailable) as caught:
             queue.submit("mail")

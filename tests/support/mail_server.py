@@ -2,9 +2,11 @@
 
 import socket
 import threading
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from http.server import BaseHTTPRequestHandler
 from socketserver import StreamRequestHandler, ThreadingTCPServer
+
+from tests.support.ports import refusing_port
 
 
 class Session(StreamRequestHandler):
@@ -60,12 +62,14 @@ class ApiSession(BaseHTTPRequestHandler):
 class MailServer(ThreadingTCPServer):
     """Refuses connections until `listen` is called."""
 
+    allow_reuse_address = True
     daemon_threads = True
     request_queue_size = socket.SOMAXCONN
 
     def __init__(self, session=Session):
-        super().__init__(("127.0.0.1", 0), session, bind_and_activate=False)
-        self.server_bind()
+        self._reservation = ExitStack()
+        port = self._reservation.enter_context(refusing_port())
+        super().__init__(("127.0.0.1", port), session, bind_and_activate=False)
         self.hangs = False
         self.hung_connections = []
         self.is_quota_spent = False
@@ -92,6 +96,7 @@ class MailServer(ThreadingTCPServer):
                 connection.shutdown(socket.SHUT_RDWR)
 
     def listen(self):
+        self.server_bind()
         self.server_activate()
         self._thread.start()
 
@@ -99,3 +104,4 @@ class MailServer(ThreadingTCPServer):
         if self._thread.is_alive():
             self.shutdown()
         self.server_close()
+        self._reservation.close()
