@@ -22,11 +22,12 @@ import secrets
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from datetime import timedelta
 from typing import TypeVar
 
 from buquet.clock import SystemClock
-from buquet.errors import StoreError, StoreUnclear
+from buquet.errors import StoreError, StoreUnclear, StoreUnsuitable
 from buquet.ledger.compare_and_set import Lost, put_if_unchanged
 from buquet.store import Change, Conflict, Store, Stored, check_store
 from buquet.store.base import COMMIT_TIME_LIMIT, PAGE, with_defaults
@@ -170,7 +171,12 @@ class StoreConformance:
 
         store = with_defaults(store)
         if getattr(store.delete_if, "__func__", None) is Store.delete_if:
-            return  # only pruning needs it
+            # Only pruning needs the method, so a store may refuse, but it must keep the object.
+            with suppress(StoreUnsuitable):
+                store.delete_if(key, second)
+                raise AssertionError("A store without delete_if must raise StoreUnsuitable.")
+            assert body_of(store, key) == b"2"
+            return
 
         assert not store.delete_if(key, first)
         assert body_of(store, key) == b"2"
