@@ -163,6 +163,8 @@ class Process:
     """Seconds that its clocks gain in a second."""
     is_dead: bool = False
     paused_until: float = 0.0
+    pauses: tuple[tuple[float, float], ...] = ()
+    """When each pause began, and how many seconds it lasted."""
     skipped_hook_calls: int = 0
 
     def die(self) -> None:
@@ -171,6 +173,7 @@ class Process:
 
     def pause(self, seconds: float) -> None:
         """Stop running for a while, as with SIGSTOP."""
+        self.pauses += ((self.engine.time, seconds),)
         self.paused_until = max(self.paused_until, self.engine.time + seconds)
 
     def local(self, time: float) -> float:

@@ -21,6 +21,8 @@ class StopRules:
     _plan: Actor
     _process: Process
     _owed: int = 0
+    _owed_slow_calls: int = 0
+    """How many of the owed calls are calls of `_hook`, which takes time."""
 
     def watch(self, queue: Queue, worker: Worker) -> None:
         """Give a worker its hooks."""
@@ -30,9 +32,11 @@ class StopRules:
 
     def _see_commit(self, commit: Commit) -> None:
         self._owed += sum(HOOK_CALLS.get(each.event, 0) for _, each in commit.revisions)
+        self._owed_slow_calls += sum(each.event in HOOK_CALLS for _, each in commit.revisions)
 
     def _hook(self, task: Task) -> None:
         self._owed -= HOOK_CALLS[task.status]
+        self._owed_slow_calls -= 1
         if self._plan.hook_seconds:
             sleep_until(self._process.engine.time + self._plan.hook_seconds)
 
@@ -43,10 +47,17 @@ class StopRules:
         took = process.local(process.engine.time) - process.local(max(plan.stops, plan.begins))
         if took < plan.grace:
             self._check_threads()
-        if owed and (took < plan.grace or plan.has_time_for_hooks):
+        if owed and (took < plan.grace or self._had_time_for_hooks()):
             report(f"stop: {plan.name} has stopped, and has not made {owed} hook calls")
         if owed != skipped and not has_had_trouble:
             report(f"stop: {plan.name} has skipped {owed} hooks, and its log says {skipped}")
+
+    def _had_time_for_hooks(self) -> bool:
+        """A freeze during shutdown excuses only the calls that would have fitted into it."""
+        plan, pauses = self._plan, self._process.pauses
+        frozen_seconds = sum(seconds for paused_at, seconds in pauses if paused_at >= plan.stops)
+        is_excused = 0 < self._owed_slow_calls * plan.hook_seconds <= frozen_seconds
+        return plan.has_time_for_hooks and not is_excused
 
     def _check_threads(self) -> None:
         for fiber in self._process.engine.fibers_of(self._process):
