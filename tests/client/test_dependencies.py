@@ -2,6 +2,7 @@
 
 import pickle
 import sys
+import threading
 import traceback
 from collections import Counter
 from contextlib import suppress
@@ -469,3 +470,28 @@ def test_a_task_without_a_deadline_is_not_said_to_have_missed_it(site, queue, ca
             queue.get(task_id).result()
         assert pickle.loads(pickle.dumps(caught.value)).reason == reason
         assert f"Task {task_id} (ok) expired: {reason}" in caplog.messages
+
+
+@pytest.mark.parametrize("is_remote", [True, False])
+def test_dependencies_are_read_in_parallel_only_on_a_remote_store(is_remote):
+    world, reading_threads = World(), []
+
+    class Watched(FaultyStore):
+        def get(self, key, **options):
+            if key.startswith(keys.BATCHES):
+                reading_threads.append(threading.current_thread())
+            return super().get(key, **options)
+
+    parents = world.queue().submit_many([("ok", number) for number in range(5)], batch_size=1)
+    child = world.queue(seed=2).submit("ok", depends_on=parents)
+    waiting_batch = world.queue().ledger.load(child.batch_id).batch
+    world.worker().drain()
+    store = Watched(world.store)
+    store.shares_commits = not is_remote
+    ledger = world.queue(store).ledger
+
+    checked_batch = ledger.dependencies.check(waiting_batch, ledger.facts("worker"))
+
+    assert not checked_batch.waiting
+    assert len(reading_threads) == len(parents)
+    assert (set(reading_threads) != {threading.current_thread()}) == is_remote

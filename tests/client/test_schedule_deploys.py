@@ -8,7 +8,9 @@ import pytest
 
 from buquet import InvalidOptions, Queue, Registry, Sweeper, Worker
 from buquet.cli.commands.doctor import examine_queue
+from buquet.client.schedule_sync import _record_owners
 from buquet.core import keys
+from buquet.core.owners import Owner, fingerprint
 from buquet.testing import FaultyStore
 from buquet.testing.clock import START
 from tests.support.helpers import World
@@ -164,3 +166,31 @@ def test_doctor_names_a_schedule_that_nobody_plans():
     found = examine_queue(missed_by_a_minute().queue())
 
     assert any("Runs of s are overdue" in finding.text for finding in found)
+
+
+@pytest.mark.parametrize(("is_worker_live", "dropped"), [(True, []), (False, ["nightly"])])
+def test_sync_keeps_schedules_of_an_app_in_the_same_folder_while_its_worker_lives(
+    is_worker_live, dropped
+):
+    world = World()
+    queue = world.queue()
+    schedule = queue.schedules.save("nightly", "ok", cron="@daily")
+    declared = {"nightly": fingerprint(schedule)}
+    first_app = Owner(name="tasks", folder="/app", task_types=("ok",), declared=declared)
+    second_app = Owner(name="tasks", folder="/app", task_types=("other",))
+    _record_owners(queue, [first_app], [schedule])
+    world.worker()._new_run().heartbeat.beat()
+    world.clock.advance(minutes=0 if is_worker_live else 10)
+
+    assert _record_owners(queue, [second_app], []) == dropped
+
+
+def test_sync_reads_no_workers_if_every_stored_schedule_is_declared():
+    world = World()
+    store = FaultyStore(world.store)
+    schedule = world.queue().schedules.save("nightly", "ok", cron="@daily")
+    app = Owner(name="tasks", declared={"nightly": fingerprint(schedule)})
+
+    _record_owners(world.queue(store), [app], [schedule])
+
+    assert not [call for call in store.calls if call.key.startswith(keys.WORKERS)]

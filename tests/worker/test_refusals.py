@@ -215,3 +215,25 @@ def test_a_large_input_is_read_again_after_a_refusal(world, refusals, status):
     worker.drain()
 
     assert world.queue().get(task.id).status == status
+
+
+def test_worker_fails_the_attempt_when_only_its_result_is_refused_three_times(world):
+    # The refusals run out, so that a worker that keeps sending the result doesn't hang the test.
+    refusals = [StoreRefused("The store answered 400")] * 10
+
+    class RefusesResult(FaultyStore):
+        def put(self, key, body, **conditions):
+            if refusals and b"unwelcome" in body:
+                raise refusals.pop()
+            return super().put(key, body, **conditions)
+
+    task = world.queue().submit("job", max_retries=0)
+    worker = Worker(world.queue(RefusesResult(world.store), seed=2), check=False)
+    worker.task("job")(lambda input: "unwelcome")
+
+    work(worker)
+
+    task = world.queue().get(task.id)
+    assert task.status is TaskStatus.FAILED
+    assert "its result could not be stored" in task.last_error
+    assert len(refusals) == 10 - 3

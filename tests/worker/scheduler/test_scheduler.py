@@ -128,3 +128,12 @@ def test_each_part_writes_only_its_own_fields():
     ]
 
     assert [target for target in targets if re.match(r"self\.\w+\.\w+($|[.\[])", target)] == []
+
+
+@pytest.mark.parametrize(("seconds", "is_remembered"), [(2900, True), (3100, False)])
+def test_exhausted_rate_limit_is_forgotten_once_it_has_room_again(seconds, is_remembered):
+    driver = Driver(("ask", "hourly", "a", SPENT), ("at", seconds))
+
+    driver.scheduler.limit_requests.release_idle_slots()
+
+    assert driver.scheduler._grants.knows("a") == is_remembered

@@ -3,7 +3,10 @@
 import pytest
 from attrs import evolve
 
-from tests.worker.scheduler.driver import Driver, task
+from buquet import Limit
+from buquet.core.slots import LimitRecord
+from buquet.worker.messages import LimitRequest
+from tests.worker.scheduler.driver import NOW, Driver, task
 
 
 @pytest.mark.parametrize(("kind", "key"), [("plain", ""), ("single", ""), ("locked", "a")])
@@ -49,3 +52,17 @@ def test_how_many_tasks_two_free_threads_claim(seconds, fields, claims):
         )
         == claims
     )
+
+
+def test_tasks_with_a_shared_limit_are_not_prefetched():
+    driver = Driver(threads=2)
+    driver.usage.note_duration("locked", 0.01)
+    requests = driver.scheduler.limit_requests
+    request = LimitRequest("a", Limit("locked", concurrency=2), "locked", tasks=2)
+    assert requests.begin(request)
+    requests.end(request, requests.decide_write(request, LimitRecord(), 0))
+    driver.scheduler.update(NOW, 0, may_claim=True, idle_threads=1, unstarted_tasks=0)
+
+    reserved = driver.scheduler.reservations.reserve("", 2 * [task("locked")], "a", is_next=True)
+
+    assert len(reserved.tasks) == 1
