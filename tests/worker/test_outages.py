@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from datetime import timedelta
 from functools import partial
 from typing import Any, TypeVar
@@ -172,15 +172,25 @@ def test_what_was_claimed_ahead_is_released_when_the_store_is_there_again() -> N
     @worker.task("job", timeout_seconds=3600)
     def work(input: int) -> None:
         begun.set()
-        over.wait(30)
+        over.wait()
+
+    def is_settled() -> bool:
+        # The clock counts a poller that has been woken as waiting, until its thread gets to run.
+        with world.clock._moved:
+            is_woken = worker._run.dispatcher.timer._woken.is_set()
+            return not is_woken and world.clock._count_waiters() >= LOOPS
 
     def pass_time(seconds: int) -> None:
         for _ in range(seconds):
-            world.clock.await_waiters(LOOPS)
+            wait_until(is_settled)
             world.clock.advance(seconds=1)
-        world.clock.await_waiters(LOOPS)
+        wait_until(is_settled)
 
-    with at_work(worker):
+    with ExitStack() as stack:
+        stack.callback(over.set)  # Last, or the handler's result would race with the shutdown.
+        stack.enter_context(at_work(worker))
+        # After a failed assertion the store may still be down, and then the shutdown sleeps.
+        stack.callback(setattr, world.clock, "_sleeping_advances", True)
         assert begun.wait(20)
         store.before = away
         pass_time(120)  # for longer than a write is tried again and again
@@ -190,9 +200,6 @@ def test_what_was_claimed_ahead_is_released_when_the_store_is_there_again() -> N
         pass_time(11)  # for longer than the longest pause
 
         statuses = world.statuses()
-        over.set()
-        # A worker that stops may sleep until a write in progress has ended.
-        world.clock._sleeping_advances = True
     assert statuses.pop(first.id) is TaskStatus.RUNNING
     assert [statuses[task.id] for task in others] == [TaskStatus.PENDING] * 4
 
