@@ -5,11 +5,12 @@ import subprocess
 import sys
 import threading
 from itertools import takewhile
-from time import monotonic
+from unittest.mock import Mock, patch
 
 import pytest
 
 from buquet import Queue
+from buquet.concurrency.threads import call_in_thread
 from buquet.core.doorbell import BUSY_RING_GAP_SECONDS
 from buquet.core.keys import DOORBELL
 from tests.integration.processes import await_true, worker_process
@@ -78,25 +79,31 @@ def test_an_idle_worker_lists_when_a_producer_has_rung(seaweed, proxy_for, tmp_p
     ids=["hangs", "503"],
 )
 def test_a_ring_that_fails_holds_a_submit_for_under_a_second_and_is_sent_once(seaweed, method, act):
-    arrivals = []
+    arrivals, rings = [], []
+
+    def start_ring(*arguments, **options):
+        rings.append(Mock(wraps=call_in_thread(*arguments, **options)))
+        return rings[-1]
 
     def meet(exchange):
         if exchange.command == method and exchange.path.endswith(DOORBELL):
-            arrivals.append(monotonic())
+            arrivals.append(exchange.path)
             return act(exchange)
         return fault_proxy.delay(0)(exchange)
 
     with (
         failing(seaweed, Fault("ring", meet, share=1), seed=1) as proxy,
         Queue(proxy.server.store()) as queue,
+        patch("buquet.ledger.doorbell.call_in_thread", start_ring),
     ):
         task = queue.submit("job")
-        returned = monotonic()
-        await_true(lambda: all(each.name != "buquet-ring" for each in threading.enumerate()))
+        [ring] = rings
+        [wait] = ring.method_calls
+        await_true(ring.done)
 
         assert queue.get(task.id).status == "pending"
-    (arrived,) = arrivals
-    assert returned - arrived < 1
+    assert len(arrivals) == 1
+    assert wait.args[0] < 1
 
 
 def test_a_process_that_exits_right_after_a_submit_has_rung(seaweed):

@@ -30,7 +30,13 @@ import os, sys, threading
 from datetime import timedelta
 from buquet import RescheduleError, RetryableError, Worker, connect
 
-worker = Worker(connect(), threads=1, lease=timedelta(seconds=1), check=False)
+times = {"lease": timedelta(seconds=1)}
+if "PATIENT" in os.environ:  # No time limit ends the process, so only a signal can.
+    from buquet.process import exits
+    exits.SECOND_STOP_TIMEOUT_SECONDS = 3600
+    times = {"grace": timedelta(hours=1)}
+
+worker = Worker(connect(), threads=1, check=False, **times)
 def hang():
     print("hanging", file=sys.stderr, flush=True)
     threading.Event().wait()
@@ -100,9 +106,9 @@ def test_waking_the_main_thread_is_no_request() -> None:
 
     with handling_signals(requests, on_main=woken.set):
         signal.raise_signal(WAKE_MAIN_THREAD_SIGNAL)
-        assert woken.wait(10)
+        assert woken.wait(30)
         signal.raise_signal(signal.SIGHUP)
-        assert numbers.get(timeout=10) == signal.SIGHUP
+        assert numbers.get(timeout=30) == signal.SIGHUP
 
 
 @pytest.mark.long
@@ -128,12 +134,12 @@ def test_a_worker_that_stops_says_what_it_waits_for_and_releases_it_at_a_second_
     environment: dict[str, str], folder: Path, queue: Queue, mode: list[str]
 ) -> None:
     task = queue.submit("wait", 300)
-    with running(environment, folder, *mode) as process:
+    with running(environment, folder, *mode, PATIENT="1") as process:
         pid_of_task(process)
         process.send_signal(signal.SIGINT)
-        told = read_until(process, "Stopping: 1 task is running and has 30s to finish.")
+        told = read_until(process, "Stopping: 1 task is running and has 1h to finish.")
         process.send_signal(signal.SIGTERM)
-        told += process.communicate(timeout=5)[1]
+        told += process.communicate(timeout=30)[1]
 
     assert "again" in told
     assert "time is up" not in told.lower()
@@ -177,7 +183,7 @@ def test_a_worker_ignores_sighup_under_nohup_but_hears_a_blocked_and_redirected_
             process.send_signal(signal.SIGHUP)
             task = queue.wait(queue.submit("wait", 0).id, timeout=30)
             process.send_signal(signal.SIGTERM)
-            told = process.communicate(timeout=10)[1]
+            told = process.communicate(timeout=30)[1]
         finally:
             process.kill()
 
@@ -217,18 +223,18 @@ def test_a_second_signal_ends_a_worker_whose_hook_hangs(
             process.send_signal(signal.SIGTERM)
             read_until(process, "hanging")
         process.send_signal(signal.SIGINT)
-        told = process.communicate(timeout=15)[1]
+        told = process.communicate(timeout=30)[1]
 
     assert process.returncode == 1
     assert re.search(r"did not exit on its own\. Blocked by: .*jobs\.py:\d+ \(hang\)", told)
 
 
 def test_a_third_signal_ends_a_worker_at_once(environment: dict[str, str], folder: Path) -> None:
-    with running(environment, folder, HANG="on_startup") as process:
+    with running(environment, folder, HANG="on_startup", PATIENT="1") as process:
         read_until(process, "hanging")
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
             process.send_signal(number)
-        process.communicate(timeout=4)
+        process.communicate(timeout=30)
 
     assert process.returncode == 1
 

@@ -2,20 +2,23 @@
 
 import logging
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from itertools import pairwise
+from types import SimpleNamespace
+from unittest.mock import patch
 
 import pytest
 
 from buquet import Queue, RescheduleError, StoreUnavailable
+from buquet.concurrency.threads import call_in_thread
 from buquet.core.keys import DOORBELL
 from buquet.errors import StoreAccessDenied
 from buquet.ledger.doorbell import PAUSE_AFTER_REFUSAL_SECONDS
 from buquet.store import MemoryStore
 from buquet.store.patience import RetryTimer
-from tests.support.helpers import World
+from buquet.testing import FakeClock
+from tests.support.helpers import World, wait_until
 from tests.support.stub import Stub, error, written
 from tests.worker.test_forked_locks import finishes_in_child
 from tests.worker.test_long_tasks import hold, parked
@@ -276,7 +279,7 @@ def test_a_failing_ring_is_sent_once_and_fails_no_submit(give_up_after):
 
 @pytest.fixture
 def hanging():
-    """Make a bucket, on the real clock, that never responds to requests for the doorbell."""
+    """Make a bucket that never responds to requests for the doorbell."""
     is_over = threading.Event()
 
     def make(**options):
@@ -305,16 +308,29 @@ def coalesced_threads(queue):
 @pytest.mark.parametrize(("give_up_after", "most"), [(None, 1), (0.5, 0.5)])
 @pytest.mark.parametrize("act", [one, many_batches, coalesced_threads])
 def test_a_hanging_ring_neither_fails_a_submit_nor_holds_it_long(hanging, act, give_up_after, most):
-    def seconds():
-        queue = Queue(hanging(give_up_after=give_up_after))
-        begun = time.monotonic()
-        tasks = act(queue)
-        took = time.monotonic() - begun
-        assert all(queue.get(task.id).status == "pending" for task in tasks)
-        assert len(queue.store.requests["get"]) == 1
-        return took
+    queue = Queue(hanging(clock=FakeClock(), give_up_after=give_up_after))
+    waits = []
 
-    assert any(seconds() < most for _ in range(5))  # a busy machine only ever adds time
+    def time_out(seconds):
+        waits.append((threading.current_thread(), seconds))
+        wait_until(lambda: queue.store.requests["get"])
+        raise TimeoutError
+
+    def start_ring(*arguments, **options):
+        call_in_thread(*arguments, **options)
+        return SimpleNamespace(result=time_out)
+
+    with patch("buquet.ledger.doorbell.call_in_thread", start_ring):
+        tasks = act(queue)
+        wait_count = len(waits)
+        queue.submit("ok")
+
+    assert all(queue.get(task.id).status == "pending" for task in tasks)
+    assert len(queue.store.requests["get"]) == 1
+    # No thread waits twice, and after one timeout no later submit waits at all.
+    assert len(waits) == len(dict(waits)) == wait_count
+    # The next combined write may linger for a quarter of this time.
+    assert 1.25 * max(seconds for _, seconds in waits) < most
 
 
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")

@@ -57,7 +57,7 @@ class Client:
     behind: S3Store
     """The same place, without the proxy in between."""
 
-    def ask(self, method: str, patience: float = 30) -> Seen:
+    def ask(self, method: str, patience: float = 30, *, expects_data: bool = False) -> Seen:
         """Ask, and read until the connection is closed, or nothing has come for so many seconds.
 
         The proxy closes it when it has done with the request, and has counted the fault.
@@ -71,8 +71,11 @@ class Client:
         lines += [f"Content-MD5: {digest}", "", ""]
         pieces: list[bytes] = []
         begun = time.monotonic()
-        with socket.create_connection((address.hostname, address.port), patience) as connection:
+        with socket.create_connection((address.hostname, address.port), 30) as connection:
             connection.sendall("\r\n".join(lines).encode() + body)
+            if expects_data:  # The patience counts only from the first byte of the response.
+                pieces.append(connection.recv(65536))
+            connection.settimeout(patience)
             try:
                 while piece := connection.recv(65536):
                     pieces.append(piece)
@@ -253,7 +256,11 @@ def test_an_answer_that_trickles_in_is_whole_and_comes_in_pieces(client_of: Clie
 def test_what_outlasts_the_client_is_served_when_it_has_given_up(
     act: Act, client_of: ClientOf
 ) -> None:
-    client = client_of(fault_proxy.outlast(act))
+    def act_once_the_client_has_left(exchange: fault_proxy.Exchange) -> bool:
+        await_true(exchange.is_given_up)
+        return act(exchange)
+
+    client = client_of(fault_proxy.outlast(act_once_the_client_has_left))
 
     seen = client.ask("PUT", patience=0.1)
     await_true(lambda: client.hits)
@@ -276,7 +283,7 @@ def test_a_stalled_answer_is_left_off_until_the_client_has_given_up(client_of: C
     client = client_of(fault_proxy.stall)
     client.behind.put("key", OLD)
 
-    seen = client.ask("GET", patience=0.3)
+    seen = client.ask("GET", patience=0.3, expects_data=True)
     await_true(lambda: client.hits)
 
     assert seen.data

@@ -7,13 +7,17 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from email.utils import formatdate
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from unittest.mock import patch
 
 import pytest
+from botocore.exceptions import ReadTimeoutError
+from botocore.httpsession import URLLib3Session
 
 from buquet import Queue, StoreUnavailable, SubmitUnclear, connect
+from buquet.testing import FakeClock
 
-DEADLINE = 15.0
-"""Seconds. Without `give_up_after`, the submits here take over twenty."""
+DEADLINE = 60.0
+"""Real seconds, in case a submit hangs. A fake clock measures how long the submits wait."""
 
 NOT_FOUND = b"<Error><Code>NoSuchKey</Code><Message>No.</Message></Error>"
 
@@ -60,15 +64,26 @@ def queue_on(answers: int, **options: bool) -> Iterator[Queue]:
     thread = threading.Thread(target=server.serve_forever, args=[0.02], daemon=True)
     thread.start()
     endpoint = f"http://127.0.0.1:{server.server_port}"
+    clock, send = FakeClock(), URLLib3Session.send
+
+    def send_and_count_timeouts(session, request):
+        try:
+            return send(session, request)
+        except ReadTimeoutError:
+            clock.advance(session._timeout.read_timeout)
+            raise
+
     queue = connect(
         "s3://bucket/queue",
         endpoint_url=endpoint,
         region_name="us-east-1",
         give_up_after=1.0,
+        clock=clock,
         **options,
     )
     try:
-        yield queue
+        with patch.object(URLLib3Session, "send", send_and_count_timeouts):
+            yield queue
     finally:
         server.is_over.set()
         server.shutdown()
@@ -92,10 +107,12 @@ def submit_on_threads(queue: Queue, count: int) -> list[Exception]:
             raised.append(error)
 
     threads = [threading.Thread(target=submit, daemon=True) for _ in range(count)]
+    started_at = queue.store.clock.monotonic()
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join(DEADLINE)
+    assert queue.store.clock.monotonic() - started_at <= count * 1.1
     return raised
 
 

@@ -23,13 +23,12 @@ def test_pytest_survives_a_hangup():
 """
 
 FAILURES = """
-import os, select, subprocess, time, pytest
+import os, select, subprocess, pytest
 
 reader, writer = os.pipe()  # reaches its end once every process that inherited it has ended
-began = time.monotonic()
 
 def start():
-    command = ["sh", "-c", "sleep 30 & echo; wait"]
+    command = ["sh", "-c", "(sleep 100; touch survived) & echo; wait"]
     process = subprocess.Popen(command, stdout=subprocess.PIPE, pass_fds=[writer])
     process.stdout.readline()
     return process
@@ -57,8 +56,8 @@ def test_fails_and_kills_only_the_parent():
 
 def test_only_the_server_is_left(server):
     os.close(writer)
-    assert select.select([reader], [], [], 5)[0]
-    assert time.monotonic() - began < 30
+    assert select.select([reader], [], [], 30)[0]
+    assert not os.path.exists("survived")
     assert server.poll() is None
 """
 
