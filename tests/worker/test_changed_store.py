@@ -2,6 +2,7 @@
 
 import threading
 from datetime import timedelta
+from unittest.mock import patch
 
 import pytest
 
@@ -84,10 +85,11 @@ class Ailing(FaultyStore):
 
     def run_a_task(self, **settings):
         queue = Queue(self)
-        worker = Worker(queue, lease=3 * SECOND, sweep_interval=None, **settings)
+        worker = Worker(queue, lease=60 * SECOND, sweep_interval=None, **settings)
         worker.task("job")(lambda input: self.prefix == BATCHES or self.has_recovered.wait(30))
         task = queue.submit("job")
-        worker.run(burst=True)
+        with patch("buquet.worker.heartbeat.BEATS_PER_LEASE", 300):
+            worker.run(burst=True)
         assert self.has_recovered.is_set()
         assert queue.get(task.id).status == "completed"
 

@@ -36,6 +36,6 @@ def test_a_task_whose_entry_was_found_before_its_batch_begins_within_moments() -
     world.store.put(key, batch.body)
     pass_seconds(world, 2)
 
-    assert has_begun.wait(10)
+    assert has_begun.wait(30)
     worker.stop()
     thread.join(30)

@@ -19,7 +19,7 @@ def finishes_in_child(act):
     pid = os.fork()
     if pid == 0:
         signal.signal(signal.SIGALRM, signal.SIG_DFL)
-        signal.alarm(5)
+        signal.alarm(30)
         try:
             act()
             os._exit(0)

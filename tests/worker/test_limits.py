@@ -28,7 +28,7 @@ from buquet.store import MemoryStore
 from buquet.testing import FakeClock, FaultyStore
 from buquet.worker.jobs import Claim
 from buquet.worker.scheduler.limits.usage import LocalLimit
-from tests.support.helpers import World, work
+from tests.support.helpers import World, wait_until, work
 
 T = TypeVar("T")
 
@@ -216,9 +216,11 @@ def test_what_was_claimed_ahead_for_threads_that_are_stuck_is_given_to_others(
     other = Worker(queue, threads=2, check=False, **quick)
     other.task("job")(lambda input: "quickly")
     threads = [threading.Thread(target=worker.run) for worker in (stuck, other)]
+    commits = []
+    queue.ledger.observers.append(commits.append)
     threads[0].start()
     assert begun.wait(20)
-    assert len(list(queue.list("running"))) == 10
+    assert [task.status for task in commits[0].new.tasks] == [TaskStatus.RUNNING] * 10
     threads[1].start()
 
     found = queue.wait([task.id for task in tasks[1:]], timeout=30)
@@ -246,7 +248,7 @@ def test_what_was_claimed_ahead_is_released_in_time_by_a_worker_that_rarely_poll
     @worker.task("job")
     def _(_: int) -> None:
         begun.set()
-        go_on.wait(30)
+        go_on.wait()
 
     worker._registry.usage.note_duration("job", 0.001)  # it takes them for short ones
     for seed in range(3):  # one that it claims, and more than enough for its next poll
@@ -260,10 +262,7 @@ def test_what_was_claimed_ahead_is_released_in_time_by_a_worker_that_rarely_poll
             world.clock.advance(seconds=1)
 
         given_back = {TaskStatus.RUNNING: 1, TaskStatus.PENDING: 29}
-        assert any(
-            Counter(world.statuses().values()) == given_back or threading.Event().wait(0.01)
-            for _ in range(500)
-        )
+        wait_until(lambda: Counter(world.statuses().values()) == given_back)
     finally:
         go_on.set()
         worker.stop()

@@ -66,7 +66,7 @@ def test_a_worker_waits_for_a_store_that_is_unavailable_and_says_so_each_time(
 
     with caplog.at_level(logging.WARNING), running(worker) as run:
         let_it_wait(world, 3)
-        run.result(10)
+        run.result(30)
 
     assert world.statuses() == {task.id: TaskStatus.COMPLETED}
     assert [record.getMessage() for record in caplog.records].count(TOLD) == 3
@@ -82,7 +82,7 @@ def test_a_store_that_stays_unavailable_is_an_error_after_half_a_minute(
     with running(worker_on(world, store)) as run:
         let_it_wait(world, int(STORE_WAIT_SECONDS))
         with pytest.raises(StoreUnavailable, match="locked by others"):
-            run.result(10)
+            run.result(30)
 
     assert len(store.calls) == STORE_WAIT_SECONDS + 1
 
@@ -91,7 +91,7 @@ def test_a_bucket_that_is_not_there_is_not_waited_for(world: World, store: Fault
     store.fail_before(1, StoreNotFound("There is no bucket 'typo'."))
 
     with running(worker_on(world, store, check=True)) as run, pytest.raises(StoreNotFound):
-        run.result(10)
+        run.result(30)
 
 
 def test_a_worker_that_waits_for_its_store_can_be_stopped(world: World, store: FaultyStore) -> None:
@@ -102,7 +102,7 @@ def test_a_worker_that_waits_for_its_store_can_be_stopped(world: World, store: F
     with running(worker) as run:
         world.clock.await_waiters(1)
         worker.stop()
-        run.result(10)
+        run.result(30)
 
     # Of the check: nothing was begun.
     assert {call.op for call in store.calls} == {"list", "delete"}

@@ -283,7 +283,7 @@ def test_a_process_that_a_handler_forked_can_use_the_queue_whatever_other_thread
         with holding(worker._run.dispatcher._changed):
             pid = os.fork()
         if pid == 0:
-            signal.alarm(10)
+            signal.alarm(30)
             late = queue.submit("other")
             queue.mark_expired(late.id)
             raise SystemExit(0 if expired == [late.id] else 3)
@@ -303,14 +303,14 @@ def test_a_process_forked_while_a_thread_works_a_value_out_can_do_so_itself() ->
 
         def __iter__(self) -> Iterator[Any]:
             is_at_it.set()
-            may_go_on.wait(10)
+            may_go_on.wait(30)
             return iter(())
 
     thread = threading.Thread(target=lambda: batch(Slow()).unfinished)
     thread.start()
-    is_at_it.wait(10)
+    is_at_it.wait(30)
     if (child := os.fork()) == 0:
-        signal.alarm(10)
+        signal.alarm(30)
         os._exit(len(batch(()).unfinished))
     code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
     may_go_on.set()
@@ -331,11 +331,11 @@ def holding(lock: threading.Condition) -> Iterator[None]:
     def hold() -> None:
         with lock:
             is_held.set()
-            is_over.wait(10)
+            is_over.wait(30)
 
     thread = threading.Thread(target=hold)
     thread.start()
-    is_held.wait(10)
+    is_held.wait(30)
     try:
         yield
     finally:

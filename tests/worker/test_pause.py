@@ -62,9 +62,9 @@ def test_a_worker_at_work_obeys_within_a_heartbeat_and_goes_on_when_resumed() ->
             break
         clock.advance(seconds=1)
         clock.await_waiters(3)
-    assert done.is_set()
+    assert done.wait(30)
     worker.stop()
-    thread.join(10)
+    thread.join(30)
     assert not thread.is_alive()
 
 

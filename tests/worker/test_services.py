@@ -12,9 +12,9 @@ import pytest
 from attrs import evolve
 
 from buquet import Queue, TaskStatus, Worker
-from buquet.core.keys import WORKERS
 from buquet.store import MemoryStore
-from buquet.testing import FaultyStore
+from buquet.testing import FakeClock, FaultyStore
+from tests.support.helpers import wait_until
 
 T = TypeVar("T")
 
@@ -71,8 +71,9 @@ def submit_late(queue: Queue) -> None:
         pass
 
 
-def is_at_work() -> bool:
-    return any(each.name.startswith("buquet-") for each in threading.enumerate())
+def is_at_work(earlier_threads: set[threading.Thread]) -> bool:
+    new_threads = set(threading.enumerate()) - earlier_threads
+    return any(each.name.startswith("buquet-") for each in new_threads)
 
 
 @pytest.mark.parametrize("thread", ["buquet-heartbeat", "buquet-sweeper", "buquet-pool", "caller"])
@@ -80,9 +81,11 @@ def test_a_thread_that_dies_ends_the_run_with_its_error(thread: str) -> None:
     queue = Queue(BreakingStore(thread))
     queue.submit("job")
     worker = worker_on(queue, lease=timedelta(seconds=1), sweep_interval=timedelta(seconds=1))
+    earlier_threads = set(threading.enumerate())
 
     assert isinstance(what_a_run_raises(worker), Broken)
-    assert not is_at_work()
+    assert not (worker._run and worker._run.threads._running)
+    wait_until(lambda: not is_at_work(earlier_threads))  # A thread reports its end, and then exits.
 
 
 def test_a_watchdog_that_dies_ends_the_run_with_its_error(
@@ -98,9 +101,11 @@ def test_a_watchdog_that_dies_ends_the_run_with_its_error(
     worker.on_shutdown(over.set)
     queue.submit("slow")
     worker.settings = evolve(worker.settings, on_ending=over.set)
+    earlier_threads = set(threading.enumerate())
 
     assert isinstance(what_a_run_raises(worker), Broken)
-    assert not is_at_work()
+    assert not (worker._run and worker._run.threads._running)
+    wait_until(lambda: not is_at_work(earlier_threads))  # A thread reports its end, and then exits.
 
 
 @pytest.mark.parametrize("raised", [asyncio.CancelledError, SystemExit, ValueError])
@@ -137,43 +142,33 @@ def test_a_hook_that_raises_costs_the_worker_no_thread(
     assert "will run again" not in caplog.text
 
 
-class TellsOfHeartbeats(FaultyStore):
-    """Says when a worker has written its record."""
-
-    def __init__(self) -> None:
-        super().__init__(MemoryStore())
-        self.beaten = threading.Condition()
-
-    def _call(self, op: str, key: str, act: Callable[[], T]) -> T:
-        result = super()._call(op, key, act)
-        if (op, key.startswith(WORKERS)) == ("put", True):
-            with self.beaten:
-                self.beaten.notify_all()
-        return result
-
-
 def test_a_hook_that_hangs_costs_no_lease() -> None:
-    store = TellsOfHeartbeats()
-    queue = Queue(store)
+    clock = FakeClock(sleeping_advances=False)
+    queue = Queue(MemoryStore(clock))
     hangs, over = threading.Event(), threading.Event()
     worker = worker_on(queue, lease=timedelta(seconds=1))
 
     @worker.on_expired
     def hang(task: object) -> None:
         hangs.set()
-        over.wait(30)
+        over.wait(120)
 
     lost: list[bool] = []
+
+    def is_heartbeat_waiting() -> bool:
+        heartbeats = [each for each in threading.enumerate() if each.name == "buquet-heartbeat"]
+        return any(clock._waiters.get(each.ident, 0) > clock.monotonic() for each in heartbeats)
 
     @worker.task("long")
     def long(input: object, context: Any) -> None:
         assert hangs.wait(20)
-        for _ in range(4):
-            with store.beaten:
-                assert store.beaten.wait(20)
+        for _ in range(20):  # two leases
+            wait_until(is_heartbeat_waiting)
+            clock.advance(seconds=0.1)
         lost.append(context.lease_lost)
 
-    submit_late(queue)
+    queue.submit("job", ttl_seconds=1)
+    clock.advance(seconds=10)
     task = queue.submit("long")
     thread = threading.Thread(target=worker.run, daemon=True)
     thread.start()

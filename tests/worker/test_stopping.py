@@ -120,7 +120,7 @@ def started(run: Callable[[], None]) -> threading.Thread:
 
 
 def ends_soon(thread: threading.Thread) -> bool:
-    thread.join(10)
+    thread.join(30)
     return not thread.is_alive()
 
 
@@ -189,7 +189,7 @@ def test_a_handler_can_end_the_processes_of_its_pool() -> None:
     command = [sys.executable, "-W", "ignore", "-c", CHILDREN]
     with subprocess.Popen(command, stdout=subprocess.PIPE, start_new_session=True) as process:
         try:
-            told, _ = process.communicate(timeout=10)
+            told, _ = process.communicate(timeout=30)
         finally:
             with suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)

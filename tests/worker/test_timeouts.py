@@ -7,7 +7,9 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import timedelta
+from functools import partial
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -20,9 +22,12 @@ from buquet import (
     TooManyLostThreads,
     Worker,
 )
+from buquet.concurrency.shield import shielded
 from buquet.store import MemoryStore
-from buquet.testing import FaultyStore
+from buquet.testing import FakeClock, FaultyStore
+from buquet.worker.execute.watchdog import Watchdog
 from tests.integration.processes import await_true
+from tests.support.helpers import wait_until
 
 pytestmark = pytest.mark.usefixtures("_no_garbage_collection")
 
@@ -37,6 +42,31 @@ def queue() -> Queue:
 @pytest.fixture(autouse=True)
 def quick_to_give_up(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("buquet.worker.execute.watchdog.GRACE_BEFORE_ABANDON_SECONDS", 0.2)
+
+
+@pytest.fixture(autouse=True)
+def _join_abandoned_threads() -> Iterator[None]:
+    """An abandoned thread logs a warning when it returns, which the next test would capture."""
+    earlier_threads = set(threading.enumerate())
+    yield
+    for thread in set(threading.enumerate()) - earlier_threads:
+        if thread.name.startswith("buquet-pool"):
+            thread.join(30)
+
+
+@pytest.fixture
+def start_timeout(monkeypatch: pytest.MonkeyPatch) -> Callable[[], None]:
+    """Let each handler start its own timeout, so that a stall can't use up the time too early."""
+    arm, own = Watchdog.arm, threading.local()
+
+    def postpone(*arguments: Any) -> None:
+        own.arm = partial(arm, *arguments)
+
+    def start() -> None:
+        own.arm()
+
+    monkeypatch.setattr(Watchdog, "arm", postpone)
+    return start
 
 
 @contextmanager
@@ -68,8 +98,9 @@ def spin_until(gate: threading.Event) -> None:
 
 
 def test_a_handler_that_runs_for_too_long_is_interrupted_and_its_task_retried(
-    queue: Queue,
+    queue: Queue, start_timeout: Callable[[], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("buquet.worker.execute.watchdog.GRACE_BEFORE_ABANDON_SECONDS", 60)
     seen: list[str] = []
     worker = Worker(queue, threads=1, check=False)
 
@@ -77,6 +108,7 @@ def test_a_handler_that_runs_for_too_long_is_interrupted_and_its_task_retried(
     def handler(input: Any, context: Any) -> str:
         if context.attempt == 1:
             try:
+                start_timeout()
                 spin_until(threading.Event())
             except TaskTimeout:
                 seen.append("told")
@@ -137,7 +169,7 @@ def test_what_a_task_was_submitted_with_wins_over_its_handlers_timeout(queue: Qu
 
 
 def test_a_thread_that_does_not_react_is_replaced_and_its_late_result_dropped(
-    queue: Queue, caplog: pytest.LogCaptureFixture
+    queue: Queue, caplog: pytest.LogCaptureFixture, start_timeout: Callable[[], None]
 ) -> None:
     gate, left = threading.Event(), threading.Event()
     worker = Worker(queue, threads=1, check=False)
@@ -145,7 +177,9 @@ def test_a_thread_that_does_not_react_is_replaced_and_its_late_result_dropped(
     @worker.task("stuck", timeout_seconds=0.1)
     def stuck(input: Any) -> str:
         try:
-            gate.wait(20)  # in a system call, as it were
+            with shielded():  # Like a system call, this delays the interruption.
+                start_timeout()
+                gate.wait(60)
         except TaskTimeout:
             left.set()
         return "too late"
@@ -159,10 +193,7 @@ def test_a_thread_that_does_not_react_is_replaced_and_its_late_result_dropped(
         lost = worker._run.heartbeat.counters["lost_threads"]
         gate.set()
         assert left.wait(20)
-        for _ in range(500):
-            if "after it had been abandoned" in caplog.text:
-                break
-            threading.Event().wait(0.01)
+        wait_until(lambda: "after it had been abandoned" in caplog.text)
 
     assert [task.status for task in found] == [TaskStatus.FAILED, TaskStatus.COMPLETED]
     assert "timeout" in (found[0].last_error or "")
@@ -172,7 +203,10 @@ def test_a_thread_that_does_not_react_is_replaced_and_its_late_result_dropped(
 
 
 def test_stuck_threads_are_replaced_once_the_system_has_threads_again(
-    queue: Queue, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+    queue: Queue,
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
+    start_timeout: Callable[[], None],
 ) -> None:
     monkeypatch.setattr("buquet.worker.execute.watchdog.REPLACE_THREAD_RETRY_SECONDS", 0.05)
     has_threads, over = threading.Event(), threading.Event()
@@ -185,11 +219,13 @@ def test_stuck_threads_are_replaced_once_the_system_has_threads_again(
         start(thread)
 
     monkeypatch.setattr(threading.Thread, "start", start_if_there_are_any)
-    worker = Worker(queue, threads=2, check=False)
+    worker = Worker(queue, threads=2, check=False, grace=timedelta(hours=1))
 
     @worker.task("stuck", timeout_seconds=0.1)
     def stuck(input: Any) -> None:
-        over.wait(20)
+        with shielded():
+            start_timeout()
+            over.wait(120)
 
     tasks = [queue.submit("stuck", number, max_retries=0) for number in range(2)]
     with caplog.at_level(logging.WARNING), at_work(worker) as thread:
@@ -198,7 +234,7 @@ def test_stuck_threads_are_replaced_once_the_system_has_threads_again(
         has_threads.set()
         found = queue.wait([task.id for task in tasks], timeout=20)
         worker.stop()
-        thread.join(10)
+        thread.join(30)
         assert not thread.is_alive()  # it does not wait for threads that never came to be
         over.set()
 
@@ -233,13 +269,17 @@ def test_handlers_that_never_return_do_not_hold_the_others_up(queue: Queue) -> N
     assert {task.status for task in found} == {TaskStatus.COMPLETED}
 
 
-def test_a_worker_with_too_many_stuck_threads_gives_up(queue: Queue) -> None:
+def test_a_worker_with_too_many_stuck_threads_gives_up(
+    queue: Queue, start_timeout: Callable[[], None]
+) -> None:
     gate = threading.Event()
     worker = Worker(queue, threads=1, check=False, grace=timedelta(seconds=0.1))
 
     @worker.task("stuck", timeout_seconds=0.05)
     def stuck(input: Any) -> None:
-        gate.wait(20)
+        with shielded():
+            start_timeout()
+            gate.wait(60)
 
     for number in range(3):
         queue.submit("stuck", number, max_retries=0)
@@ -252,12 +292,26 @@ def test_a_worker_with_too_many_stuck_threads_gives_up(queue: Queue) -> None:
 @pytest.mark.parametrize("count", [200, pytest.param(800, marks=pytest.mark.long)])
 def test_short_tasks_never_meet_the_timeout_of_another(queue: Queue, count: int) -> None:
     worker = Worker(queue, threads=4, check=False)
+    clock = FakeClock()
+
+    def pass_the_short_timeouts() -> None:
+        clock.advance(seconds=1)
+        worker._run.pool.watchdog._enforce_timeouts()
+
+    every_thread = threading.Barrier(4, action=pass_the_short_timeouts)
+    worker.task("later", timeout_seconds=60)(lambda input: every_thread.wait(30))
     worker.task("job", timeout_seconds=0.5)(lambda input: input)
     tasks = queue.submit_many([("job", number) for number in range(count)], max_retries=0)
 
-    with at_work(worker):
+    on_fake_clock = patch(
+        "buquet.worker.run.pool.Watchdog", lambda _, *rest: Watchdog(clock, *rest)
+    )
+    with on_fake_clock, at_work(worker):
         found = queue.wait([task.id for task in tasks], timeout=60)
+        later = queue.submit_many([("later", number) for number in range(4)], max_retries=0)
+        later = queue.wait([task.id for task in later], timeout=60)
 
+    assert {task.status for task in later} == {TaskStatus.COMPLETED}
     assert [task.output for task in found] == list(range(count))
 
 
@@ -297,10 +351,7 @@ def test_what_still_runs_when_the_grace_period_ends_is_released_at_once(queue: Q
     assert (released.status, released.attempt) == (TaskStatus.PENDING, 0)
     found = queue.get(task.id)
     assert (found.output, found.attempt) == ("the other's", 1)
-    for _ in range(500):
-        if worker.told:  # type: ignore[attr-defined]
-            break
-        threading.Event().wait(0.01)
+    wait_until(lambda: worker.told)  # type: ignore[attr-defined]
     assert worker.told == [True]  # type: ignore[attr-defined]
 
 
@@ -457,7 +508,9 @@ def test_a_timeout_of_many_thousand_years_keeps_no_other_from_being_watched(queu
         assert queue.wait(patient.id, timeout=20).status is TaskStatus.COMPLETED
 
 
-def test_threads_that_come_back_late_do_not_end_a_worker_in_time(queue: Queue) -> None:
+def test_threads_that_come_back_late_do_not_end_a_worker_in_time(
+    queue: Queue, start_timeout: Callable[[], None]
+) -> None:
     begun = [threading.Event() for _ in range(5)]
     worker = Worker(queue, threads=1, check=False)
 
@@ -465,7 +518,10 @@ def test_threads_that_come_back_late_do_not_end_a_worker_in_time(queue: Queue) -
     def late(number: int) -> None:
         begun[number].set()
         if number < 4:
-            begun[number + 1].wait(20)  # by then, this thread has been replaced
+            wait_until(lambda: worker._run.threads.lost == 0)  # The previous thread has come back.
+            with shielded():
+                start_timeout()
+                begun[number + 1].wait(20)  # by then, this thread has been replaced
 
     tasks = [queue.submit("late", n, max_retries=0, priority=9 - n) for n in range(5)]
     with at_work(worker):

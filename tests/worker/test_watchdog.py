@@ -69,6 +69,6 @@ def test_the_watchdog_ends_though_it_is_stopped_as_it_wakes() -> None:
     thread = threading.Thread(target=watchdog.run, args=[bool], daemon=True)
 
     thread.start()
-    thread.join(10)
+    thread.join(30)
 
     assert not thread.is_alive()

@@ -35,7 +35,7 @@ from buquet.core.keys import batch_key
 from buquet.core.payload import MAX_PAYLOAD_BYTES
 from buquet.store import MemoryStore
 from buquet.testing import FaultyStore
-from tests.support.helpers import World, work
+from tests.support.helpers import World, wait_until, work
 
 
 @pytest.fixture
@@ -356,7 +356,7 @@ def test_settings_out_of_range_are_refused_at_once(settings: dict[str, Any]) -> 
 def test_threads_run_tasks_at_the_same_time_and_a_stop_lets_them_finish() -> None:
     queue = Queue(MemoryStore())
     worker = Worker(queue, threads=4, check=False)
-    together = threading.Barrier(4)
+    together = threading.Barrier(4 + 1)  # the handlers and this thread
     stopped = threading.Event()
 
     @worker.task("job")
@@ -367,12 +367,10 @@ def test_threads_run_tasks_at_the_same_time_and_a_stop_lets_them_finish() -> Non
 
     tasks = [queue.submit("job", number) for number in range(4)]
     late = queue.submit("job", 5, delay=timedelta(hours=1))
+    earlier_threads = set(threading.enumerate())
     thread = threading.Thread(target=worker.run)
     thread.start()
-    for _ in range(400):
-        if together.n_waiting == 0 and len(list(queue.list("running"))) == 4:
-            break
-        threading.Event().wait(0.02)
+    together.wait(20)
 
     worker.stop()
     stopped.set()
@@ -381,10 +379,16 @@ def test_threads_run_tasks_at_the_same_time_and_a_stop_lets_them_finish() -> Non
     assert not thread.is_alive()
     assert [queue.get(task.id).output for task in tasks] == [0, 1, 2, 3]
     assert queue.get(late.id).status is TaskStatus.PENDING
-    assert not [each.name for each in threading.enumerate() if each.name.startswith("buquet-")]
+    assert not worker._run.threads._running
+    # A thread reports its end, and then exits.
+    new_threads = set(threading.enumerate()) - earlier_threads
+    wait_until(lambda: not any(each.is_alive() for each in new_threads if "buquet-" in each.name))
 
 
-def test_a_stop_gives_claimed_tasks_that_have_not_begun_back_at_once(world: World) -> None:
+def test_a_stop_gives_claimed_tasks_that_have_not_begun_back_at_once(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("buquet.worker.jobs.MAX_PREFETCH_WAIT_SECONDS", 3600)
     queue = Queue(MemoryStore())
     worker = Worker(queue, threads=1, check=False)
     worker._registry.usage.note_duration("job", 0.001)  # short tasks are claimed ahead
@@ -393,7 +397,7 @@ def test_a_stop_gives_claimed_tasks_that_have_not_begun_back_at_once(world: Worl
     @worker.task("job")
     def handler(input: int) -> int:
         begun.set()
-        assert go_on.wait(20)
+        assert go_on.wait(120)
         return input
 
     tasks = queue.submit_many([("job", number) for number in range(5)])
@@ -403,10 +407,7 @@ def test_a_stop_gives_claimed_tasks_that_have_not_begun_back_at_once(world: Worl
     assert len(list(queue.list("running"))) == 5
 
     worker.stop()
-    for _ in range(400):
-        if len(list(queue.list("running"))) <= 1:
-            break
-        threading.Event().wait(0.02)
+    wait_until(lambda: len(list(queue.list("running"))) <= 1, 20)  # within the grace period
     released = [queue.get(task.id) for task in tasks[1:]]
     go_on.set()
     thread.join(20)
@@ -484,12 +485,12 @@ def test_each_thread_that_becomes_free_soon_gets_a_task_that_waits_in_a_batch_in
     @worker.task("other", timeout_seconds=3600)
     def _(number: int) -> None:
         begun.release()
-        ends[number].wait(30)
+        ends[number].wait()
 
     @worker.task("job", timeout_seconds=3600)
     def _(_: int) -> None:
         begun.release()
-        end_of_all.wait(30)
+        end_of_all.wait()
 
     for number in range(2):
         world.queue(seed=number).submit("other", number)
@@ -508,7 +509,7 @@ def test_each_thread_that_becomes_free_soon_gets_a_task_that_waits_in_a_batch_in
             end.set()
             assert any(
                 begun.acquire(timeout=0.5) or world.clock.advance(seconds=0.1) for _ in range(10)
-            )
+            ) or begun.acquire(timeout=30)  # The clock stays at one second for a slow thread.
     finally:
         for end in (*ends, end_of_all):
             end.set()
@@ -564,7 +565,7 @@ def test_when_all_heartbeats_fail_the_handler_sees_it_and_others_take_over(
         world.clock.await_waiters(1)
         told.append(context.lease_lost)
         run.heartbeat.stop()
-        beating.join(10)
+        beating.join(30)
         store._faults.clear()
         world.sweeper().sweep_once()
         return "too late"

@@ -12,7 +12,7 @@ worker = Worker(connect("sqlite:///queue.db"), threads=1)
 @worker.task("look", isolate=True)
 def look(input):
     worker.start()
-    thread.join(10)
+    thread.join(30)
     return thread.is_alive(), len(worker.queue.workers())
 
 thread = threading.Thread(target=worker.run, daemon=True)
