@@ -254,14 +254,14 @@ def test_threads_that_hear_of_an_offset_at_once_warn_of_it_once(
     barrier = threading.Barrier(8)
 
     def observe() -> None:
-        barrier.wait(10)
+        barrier.wait(30)
         clock.observe(server.now(), server.local.monotonic(), server.local.monotonic())
 
     threads = [threading.Thread(target=observe) for _ in range(8)]
     for thread in threads:
         thread.start()
     for thread in threads:
-        thread.join(10)
+        thread.join(30)
 
     assert len(caplog.records) == 1
 

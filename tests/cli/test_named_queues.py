@@ -111,11 +111,12 @@ def test_fields_can_be_repeated(cli, queue):
 def test_without_a_live_worker_the_application_knows_what_is_paused(command, queue, tmp_path):
     (tmp_path / "jobs.py").write_text(APP.replace("queue_name=name", "queue_name=name * 2"))
     (tmp_path / "buquet.toml").write_text('app = "jobs:worker"')
-    task = queue.submit("a", ttl=0.05)
+    task = queue.submit("a")
 
     assert command("pause", "aa").exit_code == 2
     assert "spelling" not in command("pause", "--queue-name", "aa").stderr
     assert "`buquet resume --queue-name aa`" in command("status", task.id).stderr
+    task = queue.submit("a", ttl=0.05)
     wait_until(lambda: queue.now() > task.expires_at)
     command("sweep", "jobs:worker")
     assert queue.get(task.id).expiry_reason == "paused"

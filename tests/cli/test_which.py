@@ -1,6 +1,7 @@
 import json
 import re
 from collections.abc import Callable
+from contextlib import contextmanager
 from datetime import timedelta
 from typing import Any
 
@@ -217,12 +218,21 @@ def test_an_interrupted_change_says_what_is_left_and_goes_on_when_given_again(
     import signal
 
     archive, stopped = Queue.change_many, []
+    stop_on_signal, stop_events = changes.stop_on_signal, []
+
+    @contextmanager
+    def noting_the_event(*args: Any) -> Any:
+        with stop_on_signal(*args) as stop:
+            stop_events.append(stop)
+            yield stop
+
+    monkeypatch.setattr(changes, "stop_on_signal", noting_the_event)
 
     def interrupted(*args: Any, **options: Any) -> Any:
         report = archive(*args, **options)
         if not stopped:
             os.kill(os.getpid(), signal.SIGINT)
-            stopped.append(queue.store.clock.event().wait(0.2))  # for the thread that hears it
+            stopped.append(stop_events[0].wait(30))  # for the thread that hears it
         return report
 
     monkeypatch.setattr(changes, "TASKS_PER_CHUNK", 1)

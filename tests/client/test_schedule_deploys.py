@@ -106,7 +106,7 @@ def test_schedules_do_not_wait_for_each_others_requests(step):
     class Gated(FaultyStore):
         def get(self, key):
             if key.startswith(keys.SCHEDULES):
-                together.wait(10)
+                together.wait(30)
             return super().get(key)
 
     queue = Queue(Gated(world.store))

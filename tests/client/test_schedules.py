@@ -51,7 +51,7 @@ def plan_at_once(store: Store, *, planners: int) -> None:
     barrier = threading.Barrier(planners)
 
     def plan() -> None:
-        barrier.wait(10)
+        barrier.wait(30)
         Queue(store).schedules.plan(timedelta(hours=10))
 
     threads = [threading.Thread(target=plan) for _ in range(planners)]

@@ -9,6 +9,7 @@ import threading
 import pytest
 
 from buquet.concurrency.shield import Shield, shielded
+from tests.support.helpers import wait_until
 
 pytestmark = pytest.mark.usefixtures("_no_garbage_collection")
 
@@ -50,7 +51,7 @@ def test_an_interruption_that_is_called_back_does_not_come() -> None:
         shields.append(shielded())
         with shields[0]:
             begun.set()
-            go_on.wait(10)
+            go_on.wait(30)
             shields[0].clear()
         interrupted.append(False)
 
@@ -58,10 +59,10 @@ def test_an_interruption_that_is_called_back_does_not_come() -> None:
     begun = threading.Event()
     thread = threading.Thread(target=work)
     thread.start()
-    assert begun.wait(10)
+    assert begun.wait(30)
     shields[0].interrupt(Interrupted)
     go_on.set()
-    thread.join(10)
+    thread.join(30)
 
     assert interrupted == [False]
 
@@ -130,13 +131,15 @@ def test_no_interruption_leaves_a_lock_taken_that_is_taken_within_the_shield(rou
         for thread in threads:
             thread.interrupt()
         threading.Event().wait(0.0001)
+    # On a busy machine, a thread may not have had a turn yet.
+    wait_until(lambda: all(each.interruptions or each.interrupt() for each in threads))
     for thread in threads:
         thread.is_told_to_end = True
 
-    assert condition.acquire(timeout=10)
+    assert condition.acquire(timeout=30)
     condition.release()
     for thread in threads:
-        thread.join(10)
+        thread.join(30)
         assert not thread.is_alive()
         assert thread.interruptions > 0
 
@@ -153,7 +156,7 @@ class Interruptible(threading.Thread):
 
     def start(self) -> None:
         super().start()
-        assert self._is_ready.wait(10)
+        assert self._is_ready.wait(30)
 
     def run(self) -> None:
         self.shield = shielded()

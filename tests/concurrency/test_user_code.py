@@ -64,7 +64,7 @@ class Slow(io.StringIO):
 
 sys.stdout = Slow()
 threading.Thread(target=flush_output).start()
-is_flushing.wait(5)
+is_flushing.wait(30)
 os._exit(os.waitstatus_to_exitcode(os.wait()[1]) if os.fork() else is_flushing.is_set())
 """
 

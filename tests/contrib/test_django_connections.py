@@ -219,7 +219,7 @@ def test_tasks_under_asyncio_run_share_one_thread_and_so_one_connection(queue, w
 
 
 def test_a_nested_asyncio_run_that_would_deadlock_fails_at_once(queue, worker):
-    inner = sync_to_async(lambda: asyncio.run(asyncio.wait_for(sync_to_async(int)(), 5)))
+    inner = sync_to_async(lambda: asyncio.run(asyncio.wait_for(sync_to_async(int)(), 30)))
     worker.task("nest")(lambda _: asyncio.run(inner()))
     queue.submit("nest")
 

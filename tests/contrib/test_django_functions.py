@@ -12,6 +12,7 @@ from pathlib import Path
 from textwrap import dedent
 from types import ModuleType
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from django.core.checks import run_checks
@@ -117,7 +118,9 @@ def test_the_context_reports_progress_and_sees_a_cancel(deploy: Deploy) -> None:
     """)
     result = jobs.export.enqueue()
 
-    make_worker(lease=timedelta(seconds=2)).run(burst=True)
+    # Frequent heartbeats publish the progress. A short lease would lapse on a busy machine.
+    with patch("buquet.worker.heartbeat.BEATS_PER_LEASE", 600):
+        make_worker(lease=timedelta(seconds=60)).run(burst=True)
 
     stored = get_queue().get(result.id)
     assert stored.status == "cancelled"

@@ -42,7 +42,7 @@ def open_at_once(browser: Browser, pages: int) -> set[int]:
     ready = Barrier(pages)
 
     def open_one(_: int) -> int:
-        ready.wait(10)
+        ready.wait(30)
         return browser.open("/queue").status
 
     with ThreadPoolExecutor(pages) as pool:

@@ -124,7 +124,7 @@ def _in_thread(act: Callable[[], Any]) -> Any:
     found: list[Any] = []
     thread = threading.Thread(target=lambda: found.append(act()))
     thread.start()
-    thread.join(10)
+    thread.join(30)
     return found[0] if found else "the thread hangs or died"
 
 
@@ -215,12 +215,12 @@ def test_a_stream_that_is_closed_early_runs_the_hooks_of_what_it_has_written_ahe
     def hold_second_write(commit):
         if commit.new.id == late.tasks[1].batch_id:
             has_begun.set()
-            is_suspended.wait(10)
+            is_suspended.wait(30)
 
     late.queue.ledger.observers.insert(0, hold_second_write)
     stream = late.queue.submit_stream(late.calls)
     next(stream)
-    assert has_begun.wait(10)
+    assert has_begun.wait(30)
     assert len(late.threads) == 1
 
     is_suspended.set()

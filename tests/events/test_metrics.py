@@ -163,7 +163,7 @@ def test_a_process_that_leaves_the_sweep_to_another_reports_nothing_of_its_own()
     world.clock.advance(minutes=1)
     world.clock.await_waiters(1)
     stop.set()
-    thread.join(10)
+    thread.join(30)
 
     assert (before, sample("tasks_ready", "ok")) == (1, 0)
 

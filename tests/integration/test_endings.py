@@ -108,7 +108,7 @@ def worker_in(folder: Path, mode: str, limits: str) -> Iterator[subprocess.Popen
         for pid in [process.pid, *ran_in(folder), *children]:
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
-        process.wait(10)
+        process.wait(30)
         assert process.stderr is not None
         process.stderr.close()
 

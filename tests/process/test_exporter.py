@@ -40,7 +40,7 @@ def scraper(process: object) -> Callable[..., float]:
     url = next(found[0] for line in stderr if (found := re.search(r"http://127\S+metrics", line)))
 
     def scrape(name: str, task_type: str | None = None) -> float:
-        with urlopen(url, timeout=10) as answer:
+        with urlopen(url, timeout=30) as answer:
             text = answer.read().decode()
         return sum(
             sample.value

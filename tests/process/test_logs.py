@@ -20,10 +20,12 @@ def root_logger() -> Iterator[logging.Logger]:
     root = logging.getLogger()
     before, level = root.handlers[:], root.level
     root.handlers = []
-    yield root
-    root.handlers = before
-    root.setLevel(level)
-    logging.getLogger("buquet").setLevel(logging.NOTSET)
+    try:
+        yield root
+    finally:
+        root.handlers = before
+        root.setLevel(level)
+        logging.getLogger("buquet").setLevel(logging.NOTSET)
 
 
 def told_by_handlers(formatter: logging.Formatter) -> tuple[str, str]:

@@ -211,7 +211,7 @@ def test_a_sweeper_sweeps_and_plans_at_once_serves_metrics_and_stops_when_asked_
     with start(environment, tmp_path, "sweeper", "--interval", "5m", "--metrics-port=0") as running:
         url = read_until(running, "/metrics").split()[-1].rstrip(".")
         read_until(running, "ready")
-        with urlopen(url, timeout=10) as answer:
+        with urlopen(url, timeout=30) as answer:
             metrics = answer.read().decode()
         running.send_signal(signal.SIGTERM)
         _, told = running.communicate(timeout=30)

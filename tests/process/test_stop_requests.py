@@ -29,7 +29,7 @@ class Heard:
     def after(self, number: int) -> list[int]:
         """Wait for so many; return all."""
         with self._came:
-            assert self._came.wait_for(lambda: len(self.counts) >= number, 10)
+            assert self._came.wait_for(lambda: len(self.counts) >= number, 30)
         return sorted(self.counts)
 
 

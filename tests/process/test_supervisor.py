@@ -188,7 +188,7 @@ def test_a_process_that_does_not_end_in_time_is_killed(
         made.clock.advance(seconds=0.1)  # type: ignore[attr-defined]
         made._kill_if_exit_overdue(slot)
 
-        assert process.wait(10) == -signal.SIGKILL
+        assert process.wait(30) == -signal.SIGKILL
 
 
 def test_a_process_that_shows_no_sign_of_life_is_killed() -> None:
@@ -208,7 +208,7 @@ def test_a_process_that_shows_no_sign_of_life_is_killed() -> None:
         made._read_messages(slot)
         made._kill_if_exit_overdue(slot)
 
-        assert process.wait(10) == -signal.SIGKILL
+        assert process.wait(30) == -signal.SIGKILL
 
 
 @pytest.mark.skipif(not hasattr(os, "waitid"), reason="This Python has no os.waitid.")

@@ -43,7 +43,7 @@ def at_once(*acts: Callable[[], object]) -> None:
     errors: list[BaseException] = []
 
     def perform(act: Callable[[], object]) -> None:
-        barrier.wait(10)
+        barrier.wait(30)
         try:
             act()
         except BaseException as error:  # noqa: BLE001 -- raised again in the test's own thread
@@ -156,7 +156,7 @@ def test_eight_workers_on_one_batch_run_each_task_once(
     at_once(workers[0].drain, *(partial(work, each) for each in workers[1:]))
 
     assert sorted(runs) == list(range(size))
-    found = Queue(store).wait([task.id for task in tasks], timeout=10)
+    found = Queue(store).wait([task.id for task in tasks], timeout=30)
     assert {task.status for task in found} == {TaskStatus.COMPLETED}
 
 

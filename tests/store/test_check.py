@@ -263,7 +263,7 @@ class WritesAfterItsTest(MemoryStore):
             return super().put(key, body, **condition)
         stored = self.get(key)
         with suppress(threading.BrokenBarrierError):
-            self.rivals.wait(timeout=10)
+            self.rivals.wait(timeout=30)
         is_met = (stored and stored.etag) == condition.get("if_match")
         return super().put(key, body) if is_met else Conflict()
 

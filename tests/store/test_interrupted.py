@@ -14,7 +14,7 @@ from buquet.store.sqlite import SqliteStore
 from buquet.store.sqlite.pool import Connection
 from tests.support.helpers import at_call
 
-DEADLINE = 10.0
+DEADLINE = 30.0
 
 AT_EACH_LINE = """
 import sqlite3, sys

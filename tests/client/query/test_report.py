@@ -70,6 +70,7 @@ def test_a_report_holds_only_the_batches_that_it_is_reading(large: LargeQueue) -
     def live_tasks() -> int:
         return sum(type(each) is Task for each in gc.get_objects())
 
+    gc.collect()  # Otherwise, freeing the tasks of earlier tests would hide those held here.
     before, held = live_tasks(), []
     tasks = enumerate(Queue(large.in_memory()).list())
     watched = (task for n, task in tasks if n != 1800 or not held.append(live_tasks() - before))

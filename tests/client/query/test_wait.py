@@ -3,7 +3,7 @@ from __future__ import annotations
 import threading
 import uuid
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from datetime import timedelta
 from typing import Any
 
@@ -14,7 +14,7 @@ from buquet.core.keys import new_batch_id, task_id
 from buquet.store import MemoryStore
 from buquet.store.sqlite import SqliteStore
 from buquet.testing import FakeClock, FaultyStore
-from tests.support.helpers import World
+from tests.support.helpers import World, wait_until
 
 DEADLINE = 20
 
@@ -39,9 +39,13 @@ def in_a_thread(act: Callable[[], Any]) -> Iterator[list[Any]]:
 
 def pass_time(world: World, found: list[Any], *, step: float, most: int) -> None:
     """Move the clock each time that the thread waits for it, until it has come to an end."""
+
+    def is_waiting() -> bool:
+        with world.clock._moved:
+            return world.clock._count_waiters() > 0
+
     for _ in range(most):
-        with suppress(TimeoutError):
-            world.clock.await_waiters(1, within=0.5)
+        wait_until(lambda: found or is_waiting())
         if found:
             return
         world.clock.advance(seconds=step)

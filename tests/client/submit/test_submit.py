@@ -367,10 +367,12 @@ def test_a_stream_whose_store_fails_has_yielded_or_reports_all_stored_tasks(
 
 
 def test_a_stream_that_is_given_up_leaves_no_thread_behind(world: World) -> None:
+    earlier_threads = set(threading.enumerate())
     stream = world.queue().submit_stream(pairs(1000), batch_size=10)
     first = next(stream)
     stream.close()  # type: ignore[attr-defined]
 
     assert first.input == 0
-    assert not [each for each in threading.enumerate() if "buquet-submit" in each.name]
+    new_threads = set(threading.enumerate()) - earlier_threads
+    assert not [each for each in new_threads if "buquet-submit" in each.name]
     assert world.missing_entries() == set()

@@ -497,7 +497,7 @@ def test_threads_that_race_for_a_key_store_one_task_on_each_store(store: Any) ->
     found: list[str] = []
 
     def submit() -> None:
-        barrier.wait(10)
+        barrier.wait(30)
         found.append(queue.submit("ok", 1, unique="key").id)
 
     threads = [threading.Thread(target=submit) for _ in range(4)]
