@@ -213,7 +213,7 @@ def test_only_a_worker_spreads_retries(app):
     [task] = app.run(app.submit())
 
     wait = task.available_at - task.updated_at
-    assert (wait < timedelta(hours=1)) == app.keeps("retries are spread")
+    assert (wait < timedelta(hours=1)) == app.keeps("retries have jitter")
 
 
 @over(["registry"], ["single"], ["eager"])
@@ -223,4 +223,4 @@ def test_the_waits_of_eager_mode_use_up_no_deadline(app):
 
     task = app.submit(ttl=60)
 
-    assert (task.status == "expired") == app.keeps("waits use up a deadline")
+    assert (task.status == "expired") == app.keeps("waiting tasks can expire")

@@ -44,7 +44,7 @@ def test_each_difference_in_the_manual_is_tested():
 def test_a_call_overrides_its_function(app):
     app.deploy(options=OPTIONS)
 
-    usual = (7, 4, 2 * HOUR) if app.keeps("the submit knows the function") else (3, 0, None)
+    usual = (7, 4, 2 * HOUR) if app.keeps("function defaults apply") else (3, 0, None)
     assert terms(app.submit()) == usual
     assert terms(app.submit(max_retries=3, priority=0, ttl=HOUR)) == (3, 0, HOUR)
 
@@ -82,7 +82,7 @@ def test_a_deadline_counts_from_when_the_task_is_stored(app):
 
     [task] = app.queue.list()
     counts_from_commit = task.expires_at - HOUR > committed_after
-    assert counts_from_commit == app.keeps("times count from when it is stored")
+    assert counts_from_commit == app.keeps("delays start once a task is stored")
 
 
 @over(submit=["many"])
@@ -294,7 +294,7 @@ def test_a_schema_checks_the_arguments(app):
     app.deploy(options="input_schema=Size", above="@dataclass\nclass Size:\n    n: int")
     assert app.submit({"n": 1}).status == "pending"
 
-    if app.keeps("the submit knows the function"):
+    if app.keeps("function defaults apply"):
         with pytest.raises(BuquetError, match=r"input\.n"):
             app.submit({"n": "wide"})
     else:
@@ -323,7 +323,7 @@ def test_the_index_names_the_limit_so_that_workers_need_not_read_the_task(app):
     [copy] = app.queue.resubmit_many([app.queue.cancel(task.id).id]).changed
 
     assert label(copy) == wanted != ""
-    assert found == (wanted if app.keeps("a full limit costs no reads") else "")
+    assert found == (wanted if app.keeps("throttled tasks aren't read") else "")
 
 
 # --- keys
@@ -351,7 +351,7 @@ def test_every_spelling_of_a_call_is_one_task(app, key):
     app.deploy("return user", key, parameters="user, full=False")
 
     calls = [app.call(1, False), app.call(1), app.call(user=1), app.call(1, full=False)]
-    if app.keeps("the submit knows the function"):
+    if app.keeps("function defaults apply"):
         calls += [app.submit({"user": 1}), app.submit({"full": False, "user": 1})]
 
     assert len({each.id for each in calls}) == 1

@@ -15,7 +15,7 @@ RUN = ("drain", "immediate", "thread", "isolated")
 IN_THE_MANUAL = {
     "`@worker.task`": "worker",
     "Django's `@task`": "django",
-    "a submit by name": "name",
+    "submitting by name": "name",
     "`submit_on_commit`": "commit",
     "the outbox": "outbox",
     "a schedule": "schedule",
@@ -28,8 +28,9 @@ IN_THE_MANUAL = {
 
 
 def _differences():
-    manual = (Path(__file__).parents[2] / "docs/tasks.md").read_text("utf-8")
-    section = manual.partition("\n## Differences\n")[2].partition("\n## ")[0]
+    manual = (Path(__file__).parents[2] / "docs/edge-cases.md").read_text("utf-8")
+    heading = "\n## Differences between ways to use tasks\n"
+    section = manual.partition(heading)[2].partition("\n## ")[0]
     rows = re.findall(r"^\| (.+?) \| (.+?) \|", section, re.MULTILINE)[1:]
     return {promise: {IN_THE_MANUAL[way] for way in ways.split(", ")} for promise, ways in rows}
 

@@ -176,7 +176,7 @@ def test_the_dashboard_is_mounted_elsewhere_as_its_page_says(queue: Queue) -> No
 def _migration_guide():
     urls = ModuleType("urls")
     (site,) = (each for each in blocks(ROOT / "docs/django.md", "python") if "AdminSite" in each)
-    exec("\n".join([*blocks(ROOT / "docs/migrating.md", "python")[1:], site]), vars(urls))
+    exec("\n".join([*blocks(ROOT / "docs/migrating.md", "python")[-1:], site]), vars(urls))
     urls.urlpatterns = [
         path("admin/", admin.site.urls),
         path("staff/", urls.site.urls),

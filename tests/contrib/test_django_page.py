@@ -15,10 +15,11 @@ from django.core.management import call_command
 
 from buquet import TaskStatus, connect
 from buquet.core.model import RUN_AUTHOR_PREFIX
-from tests.docs.reading import ROOT, blocks, shown
+from tests.docs.reading import ROOT, blocks, python_under, shown
 from tests.support.s3_servers import S3Server
 
 PAGE = ROOT / "docs" / "django.md"
+MIGRATING = ROOT / "docs" / "migrating.md"
 
 REST = """
 python manage.py migrate --verbosity 0
@@ -34,14 +35,16 @@ buquet worker mysite.worker:worker --burst
 def test_the_site_of_the_page_does_what_the_page_says(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, moto: S3Server
 ) -> None:
-    start, first, deploy, commands = blocks(PAGE, "sh")
+    start, first, commands = blocks(PAGE, "sh")
+    (deploy,) = blocks(MIGRATING, "sh")
     deploy = re.sub(r"s3://\S+", deployed := moto.url(), deploy)
     deploy = deploy.replace("buquet worker", "buquet worker --burst")
     monkeypatch.chdir(tmp_path)
     for command in re.findall(r"(?:django-admin|manage\.py) (.*)", start):
         call_command(*shlex.split(command, comments=True))
     steps = ["from mysite.worker import worker"]
-    for block in blocks(PAGE, "python"):
+    from_celery = python_under(MIGRATING, "Moving a Django project from Celery")
+    for block in [*blocks(PAGE, "python"), *from_celery]:
         code = for_this_django(block)
         if name := re.match(r"# (\w+/\w+\.py)\n", code):
             with (tmp_path / name[1]).open("a") as file:

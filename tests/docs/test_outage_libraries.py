@@ -22,10 +22,10 @@ from tests.integration.processes import await_true
 from tests.support.mail_server import ApiSession, MailServer, Session
 
 PAGE = ROOT / "docs/outages.md"
-[RETRYING] = python_under(PAGE, "Retrying until it is back")
+[RETRYING] = python_under(PAGE, "Retrying until the service recovers")
 [DJANGO] = python_under(PAGE, "In Django")
 [FLASK] = python_under(PAGE, "With Flask-Mail")
-[PAUSING] = python_under(PAGE, "Sparing the service")
+[PAUSING] = python_under(PAGE, "Pausing automatically")
 [SHARED] = python_under(PAGE, "Several types that share a service")
 HOST = "127.0.0.1"
 HOUR = 3600

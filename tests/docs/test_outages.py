@@ -20,7 +20,7 @@ PATIENCE = 90
 
 def site_files(port):
     """Return the recipe for Django, and its settings. The backoff and the timeout are shorter."""
-    [recipe] = python_under(PAGE, "Retrying until it is back")
+    [recipe] = python_under(PAGE, "Retrying until the service recovers")
     recipe = recipe.replace("tasks = Registry()", "from buquet.contrib.django import tasks")
     [deliver] = python_under(PAGE, "In Django")
     guard = f"assert django.core.mail.get_connection().port == {port}"

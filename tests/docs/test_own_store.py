@@ -88,6 +88,20 @@ TestFolderStore = page_tests["TestFolderStore"]
 
 
 @pytest.mark.long
+def test_the_package_installs_with_its_tests_next_to_the_module(tmp_path):
+    package, target = tmp_path / "package", tmp_path / "installed"
+    package.mkdir()
+    (package / "folder_store.py").write_text(MODULE)
+    (package / "test_folder_store.py").write_text(TESTS)
+    (package / "pyproject.toml").write_text(*blocks(PAGE, "toml"))
+
+    install = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--target", target]
+    subprocess.run([*install, package], check=True)
+
+    assert [path.name for path in target.glob("*.py")] == ["folder_store.py"]
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("site", SITES)
 def test_processes_and_isolated_handlers_get_the_url_and_options(url, tmp_path, site):
     tasks, command = SITES[site]

@@ -21,6 +21,7 @@ from tests.support.marks import heavy
 
 PAGE = (ROOT / "docs/recipes.md").read_text("utf-8")
 OPENING, *RECIPES = PAGE.split("\n## ")
+RECIPES += (ROOT / "docs/limits.md").read_text("utf-8").split("\n## ")[1:]
 
 
 @pytest.fixture
@@ -108,7 +109,7 @@ def test_a_list_of_own_tasks_costs_what_the_table_says(follow, row):
 
 
 def test_a_group_is_counted_and_cancelled_while_it_runs(follow):
-    recipe = follow("Progress and cancel of a group")
+    recipe = follow("Tracking and cancelling a group")
     other = recipe.send_letter.using(headers={"group": "june"}).submit("ann@example.org")
     passes = threading.Semaphore(20)
 
@@ -192,7 +193,7 @@ def test_a_coroutine_is_cancelled_cleans_up_and_is_retried(follow, server):
 
 
 def test_retries_wait_as_listed(follow):
-    recipe = follow("Your own waits between retries")
+    recipe = follow("Custom retry delays")
     waits = {}
 
     @recipe.tasks.on_retry

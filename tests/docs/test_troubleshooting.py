@@ -135,4 +135,4 @@ def test_when_the_worker_does_not_stop(queue, tmp_path):
 def test_when_it_works_in_tests_only(queue, tmp_path):
     queue.submit("resize")
 
-    play("It works in tests only", tmp_path, {"/srv/app": tmp_path.resolve()})
+    play("A task works only in tests", tmp_path, {"/srv/app": tmp_path.resolve()})

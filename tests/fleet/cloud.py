@@ -1,6 +1,6 @@
 """A bucket for the real `S3Store` in a simulated fleet. Only boto3 and the network are imitated.
 
-docs/performance.md says which numbers of the profiles are published, and which are assumed.
+docs/internals/benchmarks.md says which of the profiles' numbers are published or assumed.
 """
 
 import math

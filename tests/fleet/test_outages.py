@@ -20,10 +20,10 @@ from tests.support.marks import heavy
 
 MINUTE = 60
 PAGE = ROOT / "docs/outages.md"
-MAIL = "Retrying until it is back"
-SMS = "Sparing the service"
+MAIL = "Retrying until the service recovers"
+SMS = "Pausing automatically"
 SHARED = "Several types that share a service"
-ALERT = "One mail for many failures"
+ALERT = "One email for many failures"
 
 UNPREPARED = """
 @tasks.task("send_mail", max_retries=RETRIES)

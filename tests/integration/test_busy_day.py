@@ -59,8 +59,8 @@ def recipes_of_the_manual(mail_port):
     """Return them as one module. Only the server's address and the times differ."""
     blocks = [
         "from buquet import Registry\ntasks = Registry()",
-        *python_under(ROOT / "docs/outages.md", "Retrying until it is back"),
-        *python_under(ROOT / "docs/recipes.md", "Fairness between tenants"),
+        *python_under(ROOT / "docs/outages.md", "Retrying until the service recovers"),
+        *python_under(ROOT / "docs/limits.md", "Fairness between tenants"),
     ]
     code = "\n".join(blocks)
     changes = {

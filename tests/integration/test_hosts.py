@@ -415,7 +415,9 @@ os._exit(0)
 
 def test_isolated_handlers_run_under_uwsgi_with_the_flag_of_the_manual(tmp_path):
     require_uwsgi()
-    flags = re.findall(r"`(--[a-z-]+)`", (ROOT / "docs/one-machine.md").read_text())[-2:]
+    cases = (ROOT / "docs/edge-cases.md").read_text("utf-8").split("\n- ")
+    [case] = [each for each in cases if each.startswith("Under uWSGI, `worker.start()`")]
+    flags = re.findall(r"`(--[a-z-]+)`", case)
     python = Path(shutil.which("uwsgi_python3")).with_name("python3")  # the one that it embeds
     command = ["uwsgi_python3", "--socket", "socket", "--eval", ISOLATING, *flags, python]
     env = os.environ | LIBRARIES | {"BUQUET_URL": "sqlite:///queue.db"}
