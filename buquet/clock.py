@@ -53,23 +53,23 @@ class Event(Protocol):
         """Return whether the event is set."""
 
     def wait(self, timeout: float | None = None) -> bool:
-        """Wait until it is set, or for `timeout` seconds; return whether it is set."""
+        """Wait up to `timeout` seconds for the event, and return whether it is set."""
 
 
 class Clock(Protocol):
-    """The time, and ways to wait for it."""
+    """The interface through which buquet reads the time and waits."""
 
     def now(self) -> datetime:
         """Return the wall time, as an aware datetime in UTC."""
 
     def monotonic(self) -> float:
-        """Return the seconds since some fixed point. This never goes back."""
+        """Return the seconds since some fixed point. The value never decreases."""
 
     def event(self) -> Event:
         """Make an event whose timeouts follow this clock."""
 
     def sleep(self, seconds: float) -> None:
-        """Sleep."""
+        """Wait for this many seconds."""
 
 
 _SUSPEND_AWARE_CLOCK: int | None = getattr(

@@ -30,7 +30,7 @@ def did_you_mean(name: str, known: Iterable[str]) -> str:
 
 
 class BuquetError(Exception):
-    """The root of all errors that buquet raises on purpose."""
+    """The base class of all errors that buquet raises on purpose."""
 
 
 class ConfigurationError(BuquetError, ValueError):
@@ -62,7 +62,7 @@ class InvalidPayload(BuquetError, TypeError):
 
 @define(slots=False, repr=False)
 class PayloadTooLarge(InvalidPayload):
-    """Raised when an input or output is larger than a task may carry."""
+    """Raised when an input or output is larger than the limit of 50 MiB."""
 
     size: int
     """The payload's size as JSON in bytes. Counting stops at the limit, so it may be larger."""
@@ -80,9 +80,10 @@ class PayloadTooLarge(InvalidPayload):
 
 @define(slots=False, repr=False, init=False)
 class TaskError(BuquetError):
-    """The root of errors about one task."""
+    """The base class of errors about one task."""
 
     task_id: str
+    """The id of the task."""
 
     def __init__(self, task_id: str, *args: object) -> None:
         super().__init__(task_id, *args)
@@ -127,13 +128,13 @@ class InvalidTransition(TaskError):
 
 
 class CannotCancel(InvalidTransition):
-    """Raised by `cancel` on a task that has ended."""
+    """Raised by `cancel` on a task that has finished."""
 
     verb = "cancelled"
 
 
 class CannotReplay(InvalidTransition):
-    """Raised by `replay` unless the task has failed or was cancelled, and has time left."""
+    """Raised by `replay` if the task is neither failed nor cancelled, or is past its deadline."""
 
     verb = "replayed"
 
@@ -151,13 +152,13 @@ class CannotRunNow(InvalidTransition):
 
 
 class CannotArchive(InvalidTransition):
-    """Raised by `archive` on a task that has not ended."""
+    """Raised by `archive` on a task that has not finished."""
 
     verb = "archived"
 
 
 class CannotResubmit(InvalidTransition):
-    """Raised by `resubmit` on a task that has not ended, or whose input is forgotten."""
+    """Raised by `resubmit` on a task that has not finished, or whose input is forgotten."""
 
     verb = "resubmitted"
 
@@ -217,7 +218,7 @@ class TaskCancelled(TaskNotCompleted):
 
 @define(slots=False, repr=False)
 class TaskUnfinished(TaskNotCompleted):
-    """Raised by `Task.result` when the task has not ended yet."""
+    """Raised by `Task.result` when the task has not finished yet."""
 
     status: str
     """`pending` or `running`."""
@@ -231,6 +232,7 @@ class ScheduleNotFound(BuquetError):
     """Raised when there is no schedule of this name in this queue."""
 
     name: str
+    """The name that was not found."""
 
     def __str__(self) -> str:
         return f"There is no schedule {self.name!r} in this queue."
@@ -238,10 +240,10 @@ class ScheduleNotFound(BuquetError):
 
 @define(slots=False, repr=False)
 class WaitTimeout(BuquetError, TimeoutError):
-    """Raised by `wait` when the time is up. The tasks themselves continue."""
+    """Raised when `Queue.wait` times out. The tasks themselves are not affected."""
 
     unfinished: tuple[str, ...] = field(converter=_to_tuple)
-    """The ids of the tasks that have not ended."""
+    """The ids of the tasks that have not finished."""
     timeout: timedelta
     """How long `wait` waited."""
 
@@ -253,15 +255,16 @@ class WaitTimeout(BuquetError, TimeoutError):
 
 @define(slots=False, repr=False)
 class UniqueConflict(BuquetError):
-    """Raised by a unique submit when the task with its key has a different input or type."""
+    """Raised when you submit a unique task whose key is in use with a different input or type."""
 
     key: str
+    """The unique key."""
     task_id: str
     """The id of the existing task that has the unique key."""
     task_type: str
     """The type of the existing task that has the unique key."""
     status: str | None = None
-    """The status of the existing task; None if the conflict is that its type differs."""
+    """The status of the existing task, or None if the conflict is that its type differs."""
     has_other_dependencies: bool = False
 
     def __str__(self) -> str:
@@ -297,7 +300,7 @@ class SubmitUnclear(BuquetError):
 
 @define(slots=False, repr=False)
 class SubmitManyError(BuquetError):
-    """Raised by `submit_many` when it stops halfway."""
+    """Raised when `Queue.submit_many` fails partway."""
 
     stored: tuple[Any, ...] = field(converter=_to_tuple)
     """The tasks that are stored and will run, in the order given."""
@@ -316,7 +319,7 @@ class SubmitManyError(BuquetError):
 
 
 class StoreError(BuquetError):
-    """The root of errors about the store."""
+    """The base class of errors about the store."""
 
     code: str | None = None
     """The store's own error code, such as `InternalError` or `SQLITE_FULL`, if it gave one."""
@@ -331,18 +334,18 @@ class StoreUnclear(StoreUnavailable):
 
 
 class StoreRefused(StoreError):
-    """Raised when the store refuses a request and would refuse it again: too large, for example.
+    """Raised when the store permanently refuses a request, for example because it is too large.
 
-    Nothing was written. Other requests may well succeed.
+    Nothing was written. Other requests may still succeed.
     """
 
 
 class StoreAccessDenied(StoreError):
-    """Raised when credentials or rights are missing."""
+    """Raised when credentials or permissions are missing."""
 
 
 class StoreNotFound(StoreError):
-    """Raised when there is no such bucket, or no folder for the file."""
+    """Raised when there is no such bucket, or no directory for the file."""
 
 
 class StoreMisconfigured(StoreError, ConfigurationError):
@@ -363,12 +366,12 @@ class StoreUnsuitable(StoreError):
 
 @define(slots=False, repr=False)
 class Contention(StoreError):
-    """Raised when every try to change a batch lost the race against another writer."""
+    """Raised when a batch can't be changed because other writers keep changing it first."""
 
     batch_id: str
     """The contended batch."""
     tries: int
-    """How often the change was tried."""
+    """How many times the change was tried."""
 
     def __str__(self) -> str:
         return (
@@ -379,9 +382,10 @@ class Contention(StoreError):
 
 @define(slots=False, repr=False)
 class DamagedObject(BuquetError):
-    """Raised when an object in the store can't be read: not JSON, or not in the expected form."""
+    """Raised when an object in the store is invalid JSON, or doesn't have the expected form."""
 
     key: str
+    """The object's key in the store."""
     reason: str
     """The problem with the object."""
 
@@ -392,12 +396,13 @@ class DamagedObject(BuquetError):
 class LossyValueWarning(UserWarning):
     """Issued if an argument or result can be stored as JSON, but loses information that way.
 
-    That is so if a private attribute is left out, a tuple becomes a list, an annotated
+    This happens when a private attribute is left out, a tuple becomes a list, an annotated
     `defaultdict` becomes a `dict`, or `request.POST` loses its repeated values. A SQLAlchemy
     dataclass arrives as a copy that no session saves. In a result, a `SecretStr` stays masked, and
     an unsupported time zone becomes an offset.
 
-    With `-W error`, this stops a submit, but never a result, since the work is done.
+    With `-W error`, the warning makes a submit fail. It never prevents a result from being stored,
+    because the work is already done.
     """
 
 
@@ -406,18 +411,19 @@ class HandlerOutdated(BuquetError):
 
 
 class HandlerSignal(Exception):
-    """The root of exceptions that a handler raises to decide the outcome of its attempt."""
+    """The base class of exceptions that a handler raises to decide the outcome of its attempt."""
 
 
 class RetryableError(HandlerSignal):
-    """Raise it in a handler to retry the task. The attempt counts.
+    """Raise this in a handler to retry the task. The retry counts towards `max_retries`.
 
     Args:
         *args: the message.
-        delay: when to retry, in seconds or as a timedelta; by default, as the retry policy says.
+        delay: how long to wait before the retry, in seconds or as a timedelta. By default, the
+            retry policy decides.
 
     Raises:
-        InvalidOptions: if the delay is no duration, or more than a year.
+        InvalidOptions: if the delay is not a duration, or is longer than a year.
     """
 
     def __init__(self, *args: object, delay: float | timedelta | None = None, **more: Any) -> None:
@@ -439,7 +445,7 @@ def retry_delay(error: BaseException) -> float | None:
 
 
 class PermanentError(HandlerSignal):
-    """Raise it in a handler to fail the task for good, even if retries are left."""
+    """Raise this in a handler to fail the task permanently, even if retries are left."""
 
 
 def in_seconds(span: Any) -> Any:
@@ -473,18 +479,19 @@ class RescheduleError(HandlerSignal):
 
 
 class TaskTimeout(BaseException):
-    """Raised inside a handler that runs longer than its timeout.
+    """Raised in the thread of a handler that runs longer than its timeout.
 
-    The attempt is over, whatever the handler does; it has five seconds to clean up. Not an
-    `Exception`, so that the handler's own `except Exception` lets it pass.
+    The attempt is over regardless of what your handler does, and the handler has five seconds to
+    clean up. This class doesn't inherit from `Exception`, so `except Exception` won't catch it.
     """
 
 
 class WorkerStopping(BaseException):
-    """Raised by `context.raise_if_stopping`, and in an isolated handler after the grace period.
+    """Raised in a handler to end its attempt because the worker is shutting down.
 
-    The task is released, and uses no attempt. Not an `Exception`, so that the handler's own
-    `except Exception` lets it pass.
+    It is raised by `TaskContext.raise_if_stopping`, and in an isolated handler after the grace
+    period. The task is requeued without using up an attempt. This class doesn't inherit from
+    `Exception`, so `except Exception` won't catch it.
     """
 
 
@@ -499,11 +506,11 @@ def is_worker_stopping(error: BaseException | None) -> bool:
 class TooManyLostThreads(BuquetError):
     """Raised by `Worker.run` when too many threads are stuck in handlers or hooks.
 
-    Restart the process: nothing else gets rid of the threads.
+    Restart the process, which is the only way to get rid of these threads.
     """
 
     lost: int
-    """How many threads the worker has given up on, and are still running."""
+    """How many threads are still running after the worker gave up on them."""
 
     def __str__(self) -> str:
         return (

@@ -117,7 +117,7 @@ def split_names(given: str | Iterable[str] | None) -> tuple[str, ...] | None:
     return tuple(dict.fromkeys(name for each in text.split(",") if (name := each.strip())))
 
 
-_IDS_HELP = "Ids, or at least their first 4 digits; - reads them from stdin."
+_IDS_HELP = "Task ids, or at least their first 4 digits. Use - to read them from stdin."
 
 WorkerPathArgument = Annotated[
     str | None,
@@ -128,7 +128,7 @@ WorkerPathArgument = Annotated[
     ),
 ]
 TaskIds = Annotated[list[str], typer.Argument(metavar="ID...", help=_IDS_HELP)]
-ExpiresAt = Annotated[datetime | None, time("The deadline as a time: start before it, or never.")]
+ExpiresAt = Annotated[datetime | None, time("Expire the task unless it starts before this time.")]
 OptionalTaskIds = Annotated[list[str] | None, typer.Argument(metavar="[ID...]", help=_IDS_HELP)]
 TaskTypeOption = Annotated[
     str, option("TYPE", "The task type, which selects the handler.", "--type", "-t")
@@ -153,14 +153,18 @@ Statuses = Annotated[
 LogFormatOption = Annotated[
     LogFormat | None,
     choice(
-        LogFormat, "text|json", "How to log.  [default: text, unless your module sets up logging]"
+        LogFormat,
+        "text|json",
+        "The log format.  [default: text, unless your module sets up logging]",
     ),
 ]
 MetricsPort = Annotated[
     int | None,
     option("PORT", "Serve metrics for Prometheus on this port.", parser=integer_parser(0, 65535)),
 ]
-MetricsHost = Annotated[str, option("ADDRESS", "Where to serve them; 0.0.0.0 for other machines.")]
+MetricsHost = Annotated[
+    str, option("ADDRESS", "The address for metrics. Use 0.0.0.0 to allow other machines.")
+]
 
 
 @frozen(kw_only=True)
@@ -168,7 +172,8 @@ class TimingOptions:
     """The options that say when a new task may start."""
 
     ttl: Annotated[
-        timedelta | None, duration("The deadline, counted from when it is due: 90s, 1h30m, 7d.")
+        timedelta | None,
+        duration("Expire the task unless it starts within this time of being due: 90s, 1h30m, 7d."),
     ] = None
     expires_at: ExpiresAt = None
     delay: Annotated[timedelta | None, duration("How long to wait before the task may start.")] = (
@@ -191,7 +196,7 @@ class ExecutionOptions:
         float | None,
         option(
             "DURATION",
-            "How long one attempt may run. Not the deadline.",
+            "How long one attempt may run. For a deadline, use --ttl.",
             "--timeout",
             parser=parse_seconds,
         ),

@@ -59,7 +59,7 @@ class Selector:
     queue_name: options.QueueNames = None
     since: Annotated[Any, _time_filter_option("since this time; 2h means 2 hours ago")] = None
     until: Annotated[Any, _time_filter_option("before this time")] = None
-    worker: Annotated[str | None, option("ID", "Only tasks that this worker ran last.")] = None
+    worker: Annotated[str | None, option("ID", "Only tasks that last ran on this worker.")] = None
     error: Annotated[
         str | None, option("TEXT", "Only tasks whose last error contains this string.")
     ] = None

@@ -39,7 +39,7 @@ Url = Annotated[
     ),
 ]
 Json = Annotated[bool, flag("--json", "Print one JSON document to stdout, and nothing else.")]
-Quiet = Annotated[bool, flag("--quiet", "Write nothing but errors and warnings to stderr.", "-q")]
+Quiet = Annotated[bool, flag("--quiet", "Write only errors and warnings to stderr.", "-q")]
 Debug = Annotated[bool, flag("--debug", "Show the traceback of an error, and log more.")]
 
 _P = ParamSpec("_P")

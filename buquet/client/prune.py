@@ -68,20 +68,23 @@ ALL_ENDED = Selection(statuses=[status for status in TaskStatus if status.is_fin
 @public
 @define(kw_only=True)
 class PruneReport:
-    """The counts of a prune, or of its dry run."""
+    """What `Queue.prune` deleted and kept, or would have in a dry run."""
 
     tasks: int = 0
+    """How many tasks were deleted."""
     batches: int = 0
+    """How many batches were deleted."""
     payloads: int = 0
-    """Large payloads that belonged to no task."""
+    """How many large payloads were deleted because they belonged to no task."""
     errors: int = 0
-    """Batches that could not be read; each is in the log."""
+    """How many batches could not be read. Each error is logged."""
     kept: int = 0
-    """Matching tasks that were kept because another task in their batch must stay."""
+    """How many matching tasks were kept because another task in their batch must stay."""
     reserved: int = 0
-    """Matching tasks that were kept because their unique or idempotency key is still reserved."""
+    """How many matching tasks were kept because their unique or idempotency key is still
+    reserved."""
     needed: int = 0
-    """Matching tasks that were kept because an unfinished task depends on their batch."""
+    """How many matching tasks were kept because an unfinished task depends on their batch."""
 
 
 @frozen

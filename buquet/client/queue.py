@@ -51,22 +51,25 @@ logger = logging.getLogger(__name__)
 
 
 class ReplayManyOptions(Filters, Deadline, total=False):
-    """The options of `replay_many`: filters, and a new deadline."""
+    """The options of `Queue.replay_many`: all `Filters`, and a new `Deadline`."""
 
 
 class ResubmitManyOptions(Filters, CommonOptions, total=False):
-    """The options of `resubmit_many`: filters, and the options of the new tasks."""
+    """The options of `Queue.resubmit_many`: `Filters`, and `SubmitOptions` for the copies."""
 
 
 class Queue:
-    """A task queue in a store. Threads can share it, and it can be used after a fork.
+    """A task queue, through which you submit, inspect and change tasks.
+
+    You usually get a queue from `connect`. You can share it between threads, and keep using it
+    after a fork. To close its connections, call `close` or use the queue in a `with` block.
 
     Args:
         store: the store that holds the tasks.
-        by: the author of changes, recorded in histories; the default is the user and host.
-        coalesce: whether tasks that threads submit at the same time share writes.
-        doorbell: whether submits ring the doorbell, and workers read it. See `connect`.
-        immediate: whether `submit` runs the task before it returns: for tests.
+        by: the author to record in task histories. Defaults to `user@host`.
+        coalesce: whether concurrent submits always share writes. See `batching`.
+        doorbell: whether submits notify idle workers on S3. See `connect`.
+        immediate: whether `submit` runs the task before it returns. Use this in tests.
         chance: the source of random ids and jitter, for tests.
     """
 
@@ -100,7 +103,7 @@ class Queue:
         if self.immediate and immediate == "eager":
             self.ledger.observers.append(self.immediate.observe)
         self.schedules = Schedules(self.ledger, self.intake, self.hooks)
-        """Recurring tasks."""
+        """The queue's `Schedules`, through which you manage recurring tasks."""
         self.opener: partial[Queue] | None = None
         """The call of `connect` that made the queue, for a child process to repeat."""
         self._is_bucket = is_bucket(store)  # so that submits to SQLite need not be timed
@@ -115,50 +118,53 @@ class Queue:
         self.close()
 
     def close(self) -> None:
-        """Close connections. The queue can still be used: it reconnects."""
+        """Close the connections to the store. If you use the queue again, it reconnects."""
         if self.immediate is not None:
             self.immediate.close()
         self.ledger.store.close()
 
     def on_expired(self, hook: Hook) -> Hook:
-        """Call a function with each task that a write through this queue expires.
+        """Register a hook that receives each task that is expired through this queue object.
 
-        The hook is called once, in the process whose write expired the task, after the write and
-        outside all locks. Exceptions are logged. Usable as a decorator.
+        The hook is called once, in the process whose write expired the task. It runs after the
+        write and outside all locks. If it raises an exception, the exception is logged. You can use
+        this method as a decorator.
         """
         return register(hook, self.hooks.expired, "task")
 
     def on_cancelled(self, hook: Hook) -> Hook:
-        """Call a function with each task that a write through this queue cancels, as `on_expired`.
+        """Register a hook that receives each task that is cancelled through this queue object.
 
-        A running task is only asked to stop, so its worker makes that write.
+        This works like `on_expired`. Cancelling a running task only asks it to stop, so in that
+        case it is the worker's queue that cancels the task and calls its hooks.
         """
         return register(hook, self.hooks.cancelled, "task")
 
     def middleware(self, surround: Hook) -> Hook:
-        """Wrap each submit through this queue in a context manager.
+        """Register middleware that wraps each submit through this queue.
 
-        The function gets the `Submission` and returns a context manager, or has one `yield`, as
-        with `contextlib.contextmanager`. Headers that it adds travel with the tasks, to the
-        worker's middleware. If it raises, nothing is submitted. Usable as a decorator.
+        Your function receives a `Submission`. It must either return a context manager or yield
+        once, as with `contextlib.contextmanager`. Any headers that it adds are stored with the
+        tasks, where the worker's middleware can read them. If it raises an exception, nothing is
+        submitted. You can use this method as a decorator.
         """
         return register_middleware(surround, self.intake.middleware)
 
     def submit(self, task_type: str, input: Any = None, **options: Unpack[SubmitOptions]) -> Task:
-        """Store a task. Once this returns, the task will not be lost.
+        """Store a task and return it. Once this method returns, the task will not be lost.
 
         Args:
-            task_type: decides which handler runs it.
-            input: the handler's input: any JSON value.
+            task_type: the task's type, which selects the handler that runs it.
+            input: the input for the handler, which can be any JSON value.
             **options: see `SubmitOptions`.
 
         Raises:
-            TypeError: if there is no such option.
+            TypeError: if you pass an unknown option.
             InvalidOptions: if an option is out of range or contradicts another.
-            InvalidPayload: if the input is not JSON, or violates its schema, with the path of the
-                problem.
-            UniqueConflict: if the task with the same key has a different input.
-            PayloadTooLarge: if the input is above 50 MiB.
+            InvalidPayload: if the input can't be serialized as JSON, or violates its schema. The
+                exception has the path of the offending value.
+            UniqueConflict: if a task with the same unique key has a different input.
+            PayloadTooLarge: if the input is larger than 50 MiB.
             SubmitUnclear: if it is unclear whether the task is stored.
             StoreError: if the task is not stored.
         """
@@ -197,12 +203,12 @@ class Queue:
 
     @contextmanager
     def batching(self) -> Iterator[None]:
-        """Within this block, let tasks that threads submit at the same time share writes.
+        """Return a context manager in which concurrent submits share writes.
 
-        Tasks submitted while a write is in progress travel with the next one. Each submit still
-        returns only once its task is stored, and a single submit never waits for others. So this
-        helps if many threads submit, and changes nothing for one. `connect(..., coalesce=True)`
-        makes it permanent.
+        Use this when many threads submit tasks. Tasks that arrive while a write is in progress are
+        stored together in the next write. Each submit still returns only once its task is stored. A
+        lone submit never waits for others, so batching makes no difference to a single thread. To
+        turn it on permanently, pass `coalesce=True` to `connect`.
         """
         mark = object()
         self._batching.add(mark)
@@ -218,21 +224,23 @@ class Queue:
         batch_size: int = insert.BATCH_SIZE,
         **options: Unpack[SubmitOptions],
     ) -> list[Task]:
-        """Store many tasks, with one write per batch. All are checked before any is stored.
+        """Store many tasks, with one write per batch.
+
+        All tasks are validated before the first task is stored.
 
         Args:
-            tasks: tuples of a task type, an input and, optionally, options for this task.
-            batch_size: how many tasks share a write at most.
-            **options: for all tasks; see `SubmitOptions`.
+            tasks: tuples of `(task_type, input)` or `(task_type, input, options)`.
+            batch_size: the maximum number of tasks in one write.
+            **options: the `SubmitOptions` for all the tasks.
 
         Returns:
             The tasks, in the order given.
 
         Raises:
-            SubmitManyError: if it stops halfway; it says what is stored.
-            TypeError: as `submit` does.
-            InvalidOptions: as `submit` does.
-            InvalidPayload: as `submit` does.
+            SubmitManyError: if the call fails partway. The exception lists the stored tasks.
+            TypeError: for the same reasons as in `submit`.
+            InvalidOptions: for the same reasons as in `submit`.
+            InvalidPayload: for the same reasons as in `submit`.
         """
         resolve.check_batch_size(batch_size)
         now = self.now()
@@ -255,16 +263,18 @@ class Queue:
         batch_size: int = insert.BATCH_SIZE,
         **options: Unpack[SubmitOptions],
     ) -> Iterator[Task]:
-        """Store tasks as an iterable produces them, and yield each once it is stored.
+        """Store tasks from an iterable of any length, and yield each task once it is stored.
 
-        It does its work as you iterate over it, in bounded memory. If a task is refused, those
-        before it are still stored and yielded, and then the error is raised.
+        This takes the same arguments as `submit_many`, but uses a bounded amount of memory. Tasks
+        are only stored while you iterate over the result. If a task is rejected, the tasks before
+        it are still stored and yielded, and then the exception is raised.
 
         Raises:
-            SubmitManyError: if the store fails; `stored` has the tasks that were not yielded.
-            TypeError: as `submit` does, at once.
-            InvalidOptions: as `submit` does.
-            InvalidPayload: as `submit` does.
+            SubmitManyError: if the store fails. Its `stored` attribute lists the stored tasks that
+                were not yielded.
+            TypeError: if you pass an unknown option. This is raised before you start iterating.
+            InvalidOptions: for the same reasons as in `submit`.
+            InvalidPayload: for the same reasons as in `submit`.
         """
         resolve.check_batch_size(batch_size)
         now = self.now()
@@ -277,12 +287,12 @@ class Queue:
         return self.hooks.iterate_and_run_hooks(insert.store_stream(self.ledger, items, batch_size))
 
     def now(self) -> datetime:
-        """Return the store's time, by which deadlines are judged."""
+        """Return the current time on the store's clock, which buquet uses for deadlines."""
         return self.ledger.now()
 
     @with_shared_deadline
     def get(self, task_id: str) -> Task:
-        """Read a task.
+        """Return the current state of a task.
 
         Raises:
             TaskNotFound: if no task has this id.
@@ -291,7 +301,7 @@ class Queue:
 
     @with_shared_deadline
     def history(self, task_id: str) -> tuple[Revision, ...]:
-        """Read the history of a task: its first change and the last fifty.
+        """Return a task's history, which has its first change and its last fifty changes.
 
         Raises:
             TaskNotFound: if no task has this id.
@@ -300,9 +310,9 @@ class Queue:
 
     @with_shared_deadline
     def progress(self, task_id: str) -> Progress | None:
-        """Read a running task's progress, as of its worker's last heartbeat.
+        """Return a running task's progress, as of its worker's last heartbeat.
 
-        It is None if the task is not running, or if its handler has not reported any.
+        The result is None if the task isn't running, or if its handler hasn't reported progress.
 
         Raises:
             TaskNotFound: if no task has this id.
@@ -316,33 +326,37 @@ class Queue:
         limit: int | None = None,
         **filters: Unpack[MoreFilters],
     ) -> Iterator[Task]:
-        """Iterate over tasks, last changed first, reading them on demand.
+        """Iterate over tasks, most recently changed first, reading them on demand.
 
-        It is always complete, but on S3 the order is approximate: see docs/operations.md.
-        If you ask for unfinished tasks and for failed, cancelled or expired ones, the unfinished
-        come first.
+        The list is always complete, but on S3 its order is approximate (see docs/operations.md). If
+        you ask for unfinished tasks together with failed, cancelled or expired tasks, the
+        unfinished tasks come first. In a list of only unfinished tasks, starting a task doesn't
+        count as a change.
+
+        To paginate, slice the iterator, as in `islice(queue.list("failed"), 100, 150)`. Paginating
+        with `until` would skip tasks, because many tasks can change at the same moment.
 
         Args:
-            status: only tasks with this status, or one of these.
-            task_type: only tasks whose type or name is this, or matches a pattern such as `shop.*`.
-            limit: how many tasks at most.
+            status: the status or statuses to select.
+            task_type: the type or name to select, or a pattern such as `shop.*`.
+            limit: the maximum number of tasks.
             **filters: see `Filters`.
 
         Raises:
-            InvalidOptions: if a status does not exist, or a filter is not valid; at the end of
-                the iteration, if the types of a named queue are not known.
+            InvalidOptions: if a status or filter is invalid. It is also raised at the end of the
+                iteration if buquet doesn't know which task types belong to a named queue.
         """
         given: Filters = {"status": status, "task_type": task_type, "limit": limit, **filters}
         return self._matching_tasks(self.inspector.select(given))
 
     def stats(self, *, queue_name: str | Iterable[str] | None = None) -> Stats:
-        """Count unfinished tasks, and the failed, expired and cancelled ones of the last day.
+        """Count unfinished tasks, and the last day's failed, expired and cancelled tasks.
 
         Args:
-            queue_name: only the tasks and workers of this named queue, or of these.
+            queue_name: count only the tasks and workers of one or more named queues.
 
         Raises:
-            InvalidOptions: if the types of that queue are not known.
+            InvalidOptions: if buquet doesn't know which task types belong to a named queue.
         """
         wanted = self.inspector.select({"queue_name": queue_name})
         found = self.inspector.stats(self.workers(), wanted.queues, is_quick=False)
@@ -350,9 +364,10 @@ class Queue:
         return found
 
     def workers(self) -> tuple[WorkerRecord, ...]:
-        """Read the workers' last heartbeats, including those of workers that are gone.
+        """Return each worker's last heartbeat.
 
-        A dead worker stays listed for a while: see `WorkerRecord.is_lapsed_at`.
+        A dead worker stays in the list for a while. Use `WorkerRecord.is_lapsed_at` to tell it from
+        a live worker.
         """
         return self.inspector.workers()
 
@@ -369,33 +384,36 @@ class Queue:
     def wait(
         self, task_ids: str | Iterable[str], *, timeout: float | timedelta | None = None
     ) -> Task | tuple[Task, ...]:
-        """Wait until one or more tasks have ended. Return the task, or all in the order given.
+        """Wait for one or more tasks to finish.
+
+        If you pass one id, you get the task. If you pass several, you get a tuple of tasks in the
+        same order.
 
         Args:
-            task_ids: an id, or many.
-            timeout: how long to wait, in seconds or as a timedelta; None for ever.
+            task_ids: a task id, or an iterable of ids.
+            timeout: how long to wait, in seconds or as a timedelta. None waits indefinitely.
 
         Raises:
             TaskNotFound: if no task has this id.
-            WaitTimeout: if the time is up; it says which tasks have not ended.
+            WaitTimeout: if the timeout passes first. The exception lists the unfinished tasks.
         """
         found = waiting.wait_for(self.ledger, keys.as_id_iterable(task_ids), timeout)
         return found[0] if isinstance(task_ids, str) else found
 
     def cancel(self, task_id: str, *, reason: str = "", by: str | None = None) -> Task:
-        """Cancel a pending task; ask the handler of a running one to stop.
+        """Cancel a pending task, or ask a running task to stop.
 
         A running task has `cancel_requested` set until its handler reacts, and the handler may
-        ignore it. Cancelling twice changes nothing.
+        ignore the request. Cancelling a task a second time has no effect.
 
         Args:
             task_id: the id of the task.
-            reason: the reason, for its history.
-            by: who cancels it, for its history.
+            reason: the reason to record in the task's history.
+            by: the author to record in the task's history.
 
         Raises:
             TaskNotFound: if no task has this id.
-            CannotCancel: if it has ended in another way.
+            CannotCancel: if the task has already finished with another status.
         """
         return self._change(task_id, "cancel", by, reason=reason)
 
@@ -408,20 +426,21 @@ class Queue:
         by: str | None = None,
         **filters: Unpack[Filters],
     ) -> CancelReport:
-        """Cancel many tasks, as `cancel` does, with one write per batch.
+        """Cancel many tasks, with one write per batch.
 
-        Tasks that have ended are left alone.
+        This works like `cancel`, except that it skips finished tasks instead of raising an
+        exception.
 
         Args:
-            task_ids: the ids of the tasks; or select them by filters.
-            reason: the reason, for their histories.
-            dry_run: change nothing, and report what would happen.
-            by: who cancels them, for their histories.
+            task_ids: the ids of the tasks. Omit this to select tasks with filters.
+            reason: the reason to record in each task's history.
+            dry_run: report what would happen, without changing anything.
+            by: the author to record in each task's history.
             **filters: see `Filters`. They match only unfinished tasks.
 
         Raises:
-            InvalidOptions: if neither ids nor filters are given, or both.
-            StoreError: if the store can't be reached; some may have been cancelled by then.
+            InvalidOptions: if you pass both ids and filters, or neither.
+            StoreError: if the store can't be reached. Some tasks may already have been cancelled.
         """
         ids = self._ids_or_matches(task_ids, filters, "cancel")
         change = bulk_change(self.ledger, "cancel", {"reason": reason}, by, is_dry=dry_run)
@@ -431,40 +450,40 @@ class Queue:
     def cancel_by_type(
         self, task_type: str, *, dry_run: bool = False, reason: str = "", by: str | None = None
     ) -> CancelReport:
-        """Cancel all tasks of a type that have not ended, as `cancel_many` does.
+        """Cancel all unfinished tasks of a type, in the same way as `cancel_many`.
 
-        The keys of the index alone lead to their batches. Tasks that are submitted meanwhile may be
-        missed.
+        buquet finds their batches from the keys of its index alone. It may miss tasks that are
+        submitted during the call.
 
         Args:
             task_type: the type of the tasks.
-            dry_run: change nothing, and report what would happen.
-            reason: the reason, for their histories.
-            by: who cancels them, for their histories.
+            dry_run: report what would happen, without changing anything.
+            reason: the reason to record in each task's history.
+            by: the author to record in each task's history.
 
         Raises:
             InvalidOptions: if the task type is not valid.
-            StoreError: if the store can't be reached; some may have been cancelled by then.
+            StoreError: if the store can't be reached. Some tasks may already have been cancelled.
         """
         change = bulk_change(self.ledger, "cancel", {"reason": reason}, by, is_dry=dry_run)
         with self.hooks.running_pending_on_exit():
             return CancelReport.of(change.apply_to_type(task_type))
 
     def mark_expired(self, task_id: str, *, by: str | None = None) -> Task:
-        """Expire a pending task now, whatever its deadline.
+        """Expire a pending task now, regardless of its deadline.
 
         Raises:
             TaskNotFound: if no task has this id.
-            CannotExpire: if it is not pending.
+            CannotExpire: if the task is not pending.
         """
         return self._change(task_id, "expire", by)
 
     def run_now(self, task_id: str, *, by: str | None = None) -> Task:
-        """Make a task that is scheduled or waits for a retry due now. Its deadline stays.
+        """Make a scheduled or retrying task due now, without changing its deadline.
 
         Raises:
             TaskNotFound: if no task has this id.
-            CannotRunNow: if it is not pending.
+            CannotRunNow: if the task is not pending.
         """
         return self._change(task_id, "run_now", by)
 
@@ -476,19 +495,22 @@ class Queue:
         by: str | None = None,
         **deadline: Unpack[Deadline],
     ) -> Task:
-        """Make a failed or cancelled task pending again. It keeps its id; its counters start at 0.
+        """Make a failed or cancelled task pending again.
+
+        The task keeps its id, and its counters are reset to 0.
 
         Args:
             task_id: the id of the task.
-            dependents: also replay the tasks that were cancelled because of it. One that can't be
-                is logged; `replay_many` reports it.
-            by: who replays it, for its history.
+            dependents: also replay the tasks that were cancelled because they depend on this task.
+                If a dependent can't be replayed, the error is logged. Use `replay_many` to get such
+                errors in a report.
+            by: the author to record in the task's history.
             **deadline: a new deadline: `ttl`, `ttl_seconds` or `expires_at`.
 
         Raises:
             TaskNotFound: if no task has this id.
-            CannotReplay: if it has not failed or been cancelled, or if its deadline has passed and
-                no new one is given.
+            CannotReplay: if the task is neither failed nor cancelled, or if its deadline has passed
+                and you don't pass a new deadline.
             InvalidOptions: if the new deadline is not valid.
         """
         if not dependents:
@@ -513,19 +535,21 @@ class Queue:
         """Replay many tasks, with one write per batch.
 
         Args:
-            task_ids: the ids of the tasks; or select them by filters, such as `status="failed"`.
-            dry_run: change nothing, and report what would happen.
-            by: who replays them, for their histories.
-            dependents: also replay the tasks that were cancelled because of them.
-            **options: a new deadline, and filters: see `Filters`. Unless a status is given, failed
-                and cancelled tasks are meant.
+            task_ids: the ids of the tasks. Omit this to select tasks with filters, such as
+                `status="failed"`.
+            dry_run: report what would happen, without changing anything.
+            by: the author to record in each task's history.
+            dependents: also replay the tasks that were cancelled because they depend on these
+                tasks.
+            **options: a new `Deadline`, and `Filters`. Unless you pass `status`, the filters match
+                failed and cancelled tasks.
 
         Returns:
-            The tasks, and the error of each that could not be replayed.
+            A report with the tasks, and an error for each task that could not be replayed.
 
         Raises:
-            InvalidOptions: if the new deadline is not valid; if neither ids nor filters are given,
-                or both.
+            InvalidOptions: if the new deadline is invalid, or if you pass both ids and filters, or
+                neither.
         """
         resolve.check_option_names(options, ReplayManyOptions)
         filters, deadline = resolve.split(options, Filters.__annotations__)
@@ -536,15 +560,15 @@ class Queue:
         )
 
     def resubmit(self, task_id: str, **options: Unpack[SubmitOptions]) -> Task:
-        """Submit a new task with the type, input and options of one that has ended.
+        """Submit a copy of a finished task, with the same type, input and options.
 
-        The deadline, due time and key are not copied: pass new ones. The copy of a schedule's run
-        keeps its `scheduled_for`.
+        The deadline, due time and unique key are not copied, so pass them again if you need them.
+        If a schedule created the original, the copy keeps its `scheduled_for`.
 
         Raises:
             TaskNotFound: if no task has this id.
-            CannotResubmit: if it has not ended.
-            BuquetError: as `submit` does.
+            CannotResubmit: if the task has not finished.
+            BuquetError: for the same reasons as in `submit`.
         """
         task = self.ledger.fill(self._change(task_id, "resubmit", None))
         copy = self.intake.copy_of(task, options)
@@ -562,24 +586,29 @@ class Queue:
         by: str | None = None,
         **options: Unpack[ResubmitManyOptions],
     ) -> ChangeReport:
-        """Resubmit many tasks, with one write per batch of new ones.
+        """Submit copies of many finished tasks, with one write per batch of copies.
 
-        Tasks selected by filters are archived as soon as their copies are stored. So if the call is
-        interrupted, repeat it: it continues where it stopped.
+        If you select tasks with filters, each original is archived as soon as its copy is stored.
+        You can therefore safely repeat an interrupted call, and it continues where it stopped.
+
+        In this method, `queue_name` is a filter, whereas `headers` sets the headers of the copies.
+        To filter by headers, use `with_headers`.
 
         Args:
-            task_ids: the ids of the tasks; or select them by filters, such as `status="expired"`.
-            batch_size: how many tasks share a write at most.
-            archive: whether to archive tasks selected by their ids, too.
-            by: who archives them, for their histories.
-            **options: those of the new tasks, see `SubmitOptions`; and filters, see `Filters`.
-                Unless a status is given, failed, cancelled and expired tasks are meant.
+            task_ids: the ids of the tasks. Omit this to select tasks with filters, such as
+                `status="expired"`.
+            batch_size: the maximum number of tasks in one write.
+            archive: whether to archive the originals even when you select them by id.
+            by: the author to record in each task's history.
+            **options: `SubmitOptions` for the copies, and `Filters`. Unless you pass `status`, the
+                filters match failed, cancelled and expired tasks.
 
         Returns:
-            The new tasks, and the error of each that could not be resubmitted.
+            A report with the new tasks, and an error for each task that could not be resubmitted.
 
         Raises:
-            InvalidOptions: as `submit` does; if neither ids nor filters are given, or both.
+            InvalidOptions: if a submit option is invalid, or if you pass both ids and filters, or
+                neither.
         """
         resolve.check_option_names(options, ResubmitManyOptions)
         filters, own = resolve.split(options, Filters.__annotations__)
@@ -610,11 +639,11 @@ class Queue:
         return evolve(report, changed=tuple(self._with_results(report.changed)))
 
     def archive(self, task_id: str, *, by: str | None = None) -> Task:
-        """Set aside a task that has ended: it leaves the lists of failed and expired tasks.
+        """Archive a finished task, which removes it from the lists of failed and expired tasks.
 
         Raises:
             TaskNotFound: if no task has this id.
-            CannotArchive: if it has not ended.
+            CannotArchive: if the task has not finished.
         """
         return self._change(task_id, "archive", by)
 
@@ -629,17 +658,18 @@ class Queue:
         """Archive many tasks, with one write per batch.
 
         Args:
-            task_ids: the ids of the tasks; or select them by filters, such as `status="cancelled"`.
-            dry_run: change nothing, and report what would happen.
-            by: who archives them, for their histories.
-            **filters: see `Filters`. Unless a status is given, failed, cancelled and expired tasks
-                are meant.
+            task_ids: the ids of the tasks. Omit this to select tasks with filters, such as
+                `status="cancelled"`.
+            dry_run: report what would happen, without changing anything.
+            by: the author to record in each task's history.
+            **filters: see `Filters`. Unless you pass `status`, the filters match failed, cancelled
+                and expired tasks.
 
         Returns:
-            The tasks, and the error of each that could not be archived.
+            A report with the tasks, and an error for each task that could not be archived.
 
         Raises:
-            InvalidOptions: if neither ids nor filters are given, or both.
+            InvalidOptions: if you pass both ids and filters, or neither.
         """
         ids = self._ids_or_matches(task_ids, filters, "archive")
         return self.change_many("archive", ids, by=by, dry_run=dry_run)
@@ -658,10 +688,10 @@ class Queue:
         Args:
             action: `run_now`, `cancel`, `expire`, `replay`, `resubmit` or `archive`.
             task_ids: the ids of the tasks.
-            dry_run: change nothing, and report what would happen.
-            by: who changes them, for their histories.
-            **options: `reason` to cancel, a new deadline and `dependents` to replay, and
-                `archive` and `SubmitOptions` to resubmit.
+            dry_run: report what would happen, without changing anything.
+            by: the author to record in each task's history.
+            **options: the action's options. `cancel` takes `reason`, `replay` takes a new
+                `Deadline` and `dependents`, and `resubmit` takes `archive` and `SubmitOptions`.
 
         Raises:
             InvalidOptions: if there is no such action, or an option is not valid.
@@ -688,19 +718,21 @@ class Queue:
         duration: Duration | None = None,
         by: str | None = None,
     ) -> None:
-        """Keep workers from starting tasks of a type, a named queue or any type.
+        """Stop workers from starting tasks of one type, of named queues, or of all types.
 
-        The pause lasts until `resume`, or for `duration`. It never shortens a pause that is there,
-        and a duration of 0 or less does nothing. A pause that ends within a second of the new one
-        stands for both, so that handlers that meet the same error share a write.
+        The pause lasts for `duration`, or otherwise until you call `resume`. Workers notice it
+        within seconds. Running tasks continue, and deadlines still apply. To pause a single Django
+        function, pass its dotted path as `task_type`.
 
-        Workers notice within seconds. Running tasks continue, and deadlines still apply.
-        To pause one function of a Django queue, pass its dotted path. Workers of 0.3 and earlier
-        ignore the pause of a named queue.
+        A new pause never shortens an existing pause, and a duration of 0 or less has no effect. If
+        an existing pause ends within a second of the new one, buquet keeps the existing pause, so
+        that handlers that hit the same error don't each cause a write.
+
+        Workers on version 0.3 or earlier ignore pauses of named queues.
 
         Raises:
-            InvalidOptions: if it is no task type or queue name, if both are given, or if `duration`
-                is no duration, or looks like a Unix time.
+            InvalidOptions: if the task type or queue name is invalid, if you pass both, or if
+                `duration` is invalid or looks like a Unix timestamp.
         """
         names = pause_names(task_type, queue_name)
         span = None if duration is None else resolve.time_left(duration, "duration")
@@ -714,10 +746,11 @@ class Queue:
     def resume(
         self, task_type: str | None = None, *, queue_name: str | Iterable[str] | None = None
     ) -> None:
-        """Let workers start tasks of a type or a named queue again; with neither, end all pauses.
+        """Resume a paused task type or named queue. Without arguments, end all pauses.
 
         Raises:
-            InvalidOptions: as `pause` does, or if everything is paused, these tasks included.
+            InvalidOptions: if an argument is invalid, as in `pause`, or if you try to resume only
+                some tasks while everything is paused.
         """
         if task_type is None and queue_name is None:
             self.ledger.control.resume_all()
@@ -725,7 +758,10 @@ class Queue:
             self.ledger.control.resume(pause_names(task_type, queue_name))
 
     def paused(self) -> Mapping[str, Pause]:
-        """Read what is paused, by task type; `*` stands for all, `queue mail` for a named queue."""
+        """Return the current pauses, by task type.
+
+        The key `*` means that everything is paused, and `queue mail` means the named queue "mail".
+        """
         return self.ledger.control.read().paused
 
     def prune(
@@ -737,24 +773,24 @@ class Queue:
         queue_name: str | Iterable[str] | None = None,
         dry_run: bool = False,
     ) -> PruneReport:
-        """Delete tasks that ended long ago, with everything that belongs to them.
+        """Delete old finished tasks, with everything that belongs to them.
 
-        A batch is deleted once all its tasks are old enough. One that changes in the meantime is
-        kept. Only old batches are read.
+        Tasks are stored in batches, and a batch is deleted once all its tasks are old enough. Only
+        old batches are read. If a batch changes during the call, it is kept.
 
         Args:
-            older_than: how long ago they must have last changed: at least a day.
-            status: only tasks with this status, or one of these; by default, all that have ended.
-            task_type: only tasks of this type, or of types that match a pattern such as `shop.*`.
-            queue_name: only tasks of this named queue, or of these.
-            dry_run: delete nothing, and report what would be deleted.
+            older_than: the minimum time since a task last changed. It must be at least a day.
+            status: the status or statuses to delete. Defaults to all final statuses.
+            task_type: the task type to delete, or a pattern such as `shop.*`.
+            queue_name: delete only the tasks of one or more named queues.
+            dry_run: report what would be deleted, without deleting anything.
 
         Raises:
             InvalidOptions: if `older_than` is less than a day, a status is not final, or the types
                 of a named queue are not known.
             StoreUnsuitable: if the store can't delete an object on the condition that it has not
                 changed.
-            StoreError: if the store can't be used; some may have been deleted by then.
+            StoreError: if the store can't be used. Some tasks may already have been deleted.
         """
         selection = self.inspector.select(
             {"status": status, "task_type": task_type, "queue_name": queue_name}, ALL_ENDED.statuses
@@ -771,15 +807,17 @@ class Queue:
     def copy_to(
         self, target: Queue, *, dry_run: bool = False, on_progress: Callable[[int], object] = int
     ) -> CopyReport:
-        """Copy all tasks, with their ids and keys, and pauses and schedules to another queue.
+        """Copy all tasks, pauses and schedules to another queue.
 
-        This queue may be in use, and is only read. The copy has every task that was stored before
-        it began. A second copy brings only the changes, and never undoes the target's own.
+        Tasks keep their ids and unique keys. The source queue is only read, so it can stay in use.
+        The copy includes every task that was stored before the call began. If you copy again, only
+        the changes are transferred, and changes made in the target are never undone.
 
         Args:
             target: the queue to write to.
-            dry_run: write nothing, and report what would be written.
-            on_progress: called with the number of further batches that have been compared.
+            dry_run: report what would be written, without writing anything.
+            on_progress: a function that receives the number of batches compared since its last
+                call.
 
         Raises:
             ConfigurationError: if the target is this queue, or lies inside it.
@@ -858,23 +896,25 @@ def connect(
     immediate: bool | Literal["eager"] = False,
     **options: Any,
 ) -> Queue:
-    """Open the queue in a store.
+    """Return the `Queue` in a store. The queue connects when you first use it.
 
     Args:
-        url: `s3://bucket/prefix`, `sqlite:///queue.db` or `memory:`. Without it and without
-            `bucket=` or `path=`, the environment variable `BUQUET_URL` decides.
-        by: the author of changes, recorded in histories; the default is the user and host.
-        coalesce: whether tasks that threads submit at the same time share writes: see
-            `Queue.batching`.
-        doorbell: whether a submit tells idle workers on S3 of its task, with up to two more
-            requests. Without it, a worker polls at least once per `poll_max`.
-        immediate: whether `submit` runs each task before it returns, with the workers that this
-            process has created for the queue. For tests. `"eager"` also runs delayed tasks and
-            retries at once, and raises the last exception of a task that fails.
-        **options: see `open_store`: `bucket=`, `prefix=`, `endpoint_url=`, `client=`, …
+        url: `s3://bucket/prefix`, `sqlite:///relative.db`, `sqlite:////absolute.db`, `memory:`, or
+            a plug-in's URL. If you don't pass `url`, `bucket` or `path`, buquet uses the
+            environment variable `BUQUET_URL`.
+        by: the author to record in task histories. Defaults to `user@host`.
+        coalesce: whether concurrent submits always share writes. See `Queue.batching`.
+        doorbell: whether a submit notifies idle workers on S3, which takes up to two more requests.
+            Without the doorbell, a worker polls at least once per `poll_max`.
+        immediate: whether `submit` runs each task before it returns, using the workers that this
+            process has created for the queue. Use this in tests. `"eager"` also runs delayed tasks
+            and retries immediately, and raises the last exception of a task that fails.
+        **options: options for the store. See `buquet.store.open_store` for `bucket`, `prefix`,
+            `path`, `give_up_after` and `clock`. See `buquet.store.s3.S3Store` for `endpoint_url`,
+            `region_name`, `session`, `config`, `client` and `threads`.
 
     Raises:
-        ConfigurationError: saying what to set.
+        ConfigurationError: if the settings are missing or wrong. The message says what to set.
     """
     switches = {"coalesce": coalesce, "doorbell": doorbell, "immediate": immediate}
     for name, given in switches.items():

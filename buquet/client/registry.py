@@ -34,20 +34,22 @@ R = TypeVar("R")
 
 
 class Registry(HookDecorators):
-    """Functions that can be submitted as tasks.
+    """A collection of functions that you can submit as tasks.
 
-    You can declare them without a queue, so web code can import its tasks without opening a
-    connection. `bind` sets the queue that they are submitted to. A worker takes the registries that
-    it serves: `Worker(queue, tasks)`. Its hooks and middleware apply to its own functions.
-    `include` adds the functions of another registry.
+    You don't need a queue to declare tasks, so your web code can import them without opening a
+    connection. To run the tasks, pass the registry to a worker, as in `Worker(queue, tasks)`. The
+    worker also binds the registry to its queue, unless you have already called `bind`.
+
+    A registry has the same hooks and middleware as a worker, but they apply only to the registry's
+    own functions. Use `include` to add the functions of another registry.
 
     Args:
-        name: distinguishes its schedules from those of other apps in the queue. The default is
-            its module and variable.
-        **defaults: for its functions, which override them; see `HandlerOptions`.
+        name: distinguishes this registry's schedules from other apps' schedules in the same queue.
+            Defaults to the names of the registry's module and variable.
+        **defaults: default `HandlerOptions`, which each function can override.
 
     Raises:
-        TypeError: if there is no such option.
+        TypeError: if you pass an unknown option.
         InvalidOptions: if an option is out of range, or can't be shared.
     """
 
@@ -65,24 +67,25 @@ class Registry(HookDecorators):
         self._globals = frame.f_globals if frame else {}
         """The globals of the module that created the registry."""
         self.handlers: dict[str, Handler] = {}
-        """The handlers declared so far, by task type, with those of included registries."""
+        """The handlers declared so far in this registry and included registries, by task type."""
         self._aliases: dict[str, Handler] = {}
         """The handlers that have aliases, by alias."""
         self.schedules: dict[str, Periodic] = {}
-        """The schedules declared so far, by name, with those of included registries."""
+        """The schedules declared so far in this registry and included registries, by name."""
         self._queue: Queue | None = None
         self._included: list[Registry] = []
         self._includers: list[Registry] = []
 
     def include(self, other: Registry) -> None:
-        """Add the functions and schedules of another registry, also those that it declares later.
+        """Add another registry's functions and schedules, including any that it declares later.
 
-        They keep the defaults, hooks and middleware of their own registry. They are submitted to
-        this one's queue, and run by its workers. Including a registry again changes nothing.
+        The functions keep the defaults, hooks and middleware of their own registry. Their tasks are
+        submitted to this registry's queue, and run by its workers. Including a registry a second
+        time has no effect.
 
         Raises:
-            ConfigurationError: if both have a task type or a schedule of the same name, or if the
-                other one includes this one.
+            ConfigurationError: if both registries have a task type or schedule of the same name, or
+                if `other` already includes this registry.
         """
         given: object = other
         if not isinstance(given, Registry):
@@ -144,7 +147,7 @@ class Registry(HookDecorators):
         If another registry includes this one, it is that registry's queue.
 
         Raises:
-            ConfigurationError: if there is none yet.
+            ConfigurationError: if the registry isn't bound to a queue yet.
         """
         return self._registry_providing_queue()._own_queue()  # noqa: SLF001
 
@@ -187,12 +190,13 @@ class Registry(HookDecorators):
         return owner, list(self.schedules.values())
 
     def bind(self, queue: Queue, *, unless_bound: bool = False) -> None:
-        """Set the queue that tasks are submitted to, and tell it their defaults and schemas.
+        """Set the queue to which this registry's tasks are submitted.
 
-        An included registry shares the queue of its includer, so this sets the queue of both.
+        The queue also learns the tasks' defaults and schemas. If one registry includes another,
+        they share a queue, so binding either registry binds both.
 
         Args:
-            queue: the queue.
+            queue: the queue to submit to.
             unless_bound: if the registry already has a queue, keep it.
         """
         root = self._registry_providing_queue()
@@ -223,20 +227,23 @@ class Registry(HookDecorators):
     ) -> Callable[[Callable[P, R]], TaskFunction[P, R]]: ...
 
     def task(self, given: Any = None, /, **options: Unpack[HandlerOptions]) -> Any:
-        """Declare a function as a task: `@tasks.task`, or with options, `@tasks.task(…)`.
+        """Declare a function as a task, and return it as a `TaskFunction`.
 
-        The input is an object with the arguments by name. A parameter called `context` is not among
-        them: it receives the `TaskContext` of the attempt, unless it is annotated as another type.
+        Use this as `@tasks.task`, or with a type and options, as in `@tasks.task("add", ttl=60)`.
+
+        The task's input is a JSON object that holds the arguments by name. A parameter called
+        `context` is not part of the input. It receives the attempt's `TaskContext`, unless you
+        annotate it with another type.
 
         Args:
-            given: the task type; by default, the function's module and name.
-            **options: options for all its tasks; see `HandlerOptions`.
+            given: the task type. Defaults to the function's module and name.
+            **options: the `HandlerOptions` for all of the function's tasks.
 
         Raises:
-            TypeError: if there is no such option.
+            TypeError: if you pass an unknown option.
             InvalidOptions: if an option is out of range.
-            ConfigurationError: if the type has been declared before, or the function can't be a
-                task: it is a coroutine, or takes arguments that have no name.
+            ConfigurationError: if the type is already declared, or if the function is a coroutine
+                or takes arguments that have no name.
         """
         if callable(given):
             return self._declare(None, given, options)
@@ -256,14 +263,14 @@ class Registry(HookDecorators):
         worker that serves this registry starts, or by `buquet schedule sync`.
 
         Args:
-            cron: when it runs; see `ScheduleOptions`.
-            name: the name of the schedule; by default, the task type.
+            cron: a cron expression that says when the task runs. See `ScheduleOptions`.
+            name: the name of the schedule. Defaults to the task type.
             arguments: the function's arguments, by name.
             **options: see `PeriodicOptions`.
 
         Raises:
-            TypeError: if there is no such option, or the function does not take these arguments.
-            InvalidOptions: if an option is out of range, or it is never due.
+            TypeError: if you pass an unknown option, or the function does not take these arguments.
+            InvalidOptions: if an option is out of range, or the schedule is never due.
             ConfigurationError: if there is another schedule of this name, or the task has an option
                 that runs of a schedule can't have, such as `unique`.
         """
@@ -333,7 +340,7 @@ class Registry(HookDecorators):
 
 
 class TaskFunction(Generic[P, R]):
-    """A function that can be submitted as a task. Calling it runs the plain function."""
+    """A function that you can submit as a task. Calling it directly runs the plain function."""
 
     def __init__(
         self, registry: Registry, handler: Handler, options: SubmitOptions | None = None
@@ -358,7 +365,7 @@ class TaskFunction(Generic[P, R]):
 
     @property
     def task_type(self) -> str:
-        """The type of its tasks."""
+        """The type of this function's tasks."""
         return self.handler.task_type
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
@@ -366,7 +373,7 @@ class TaskFunction(Generic[P, R]):
         return cast(R, self.handler.function(*args, **kwargs))
 
     def using(self, **options: Unpack[SubmitOptions]) -> TaskFunction[P, R]:
-        """Return the same task function with different options for its submits, such as a delay."""
+        """Return a copy of this task function with other `SubmitOptions`, such as a delay."""
         return TaskFunction(
             self._registry, self.handler, resolve.merged(self._options, read_iterators(options))
         )
@@ -377,17 +384,18 @@ class TaskFunction(Generic[P, R]):
         Raises:
             TypeError: if the function does not take these arguments.
             ConfigurationError: if its registry has no queue yet.
-            BuquetError: as `Queue.submit` does.
+            BuquetError: for the same reasons as in `Queue.submit`.
         """
         task_type, input, options = self._build_call(args, kwargs)
         return self._registry.queue.submit(task_type, input, **options)
 
     def prepare(self, *args: P.args, **kwargs: P.kwargs) -> tuple[str, Any, SubmitOptions]:
-        """Capture a call as `submit` would, for `Queue.submit_many` with different tasks.
+        """Capture a call so that you can submit it later, for example with `Queue.submit_many`.
 
-        It copies the arguments and options, and runs the queue's submit middleware, so each call
-        keeps its own tenant or language. The middleware runs again around `submit_many`, but adds
-        no headers to such calls.
+        Use this to submit calls to different functions together. The arguments and options are
+        copied and the queue's submit middleware runs now, so each call keeps its own tenant or
+        language. The middleware runs again around `Queue.submit_many`, but adds no headers to
+        prepared calls.
 
         Raises:
             TypeError: if the function does not take these arguments.
@@ -407,11 +415,12 @@ class TaskFunction(Generic[P, R]):
         """Store many tasks, with one write per batch.
 
         Args:
-            calls: the arguments of each, by name.
+            calls: a mapping of keyword arguments for each task.
 
         Raises:
-            TypeError: if the function does not take some of these arguments; nothing is stored.
-            BuquetError: as `Queue.submit_many` does.
+            TypeError: if the function does not take some of these arguments. In that case, nothing
+                is stored.
+            BuquetError: for the same reasons as in `Queue.submit_many`.
         """
 
         def bound(number: int, call: Mapping[str, Any]) -> Any:
@@ -428,10 +437,10 @@ class TaskFunction(Generic[P, R]):
         return self._registry.queue.submit_many(given, **self._options)
 
     def result(self, task: Task) -> R:
-        """Return the output of one of its tasks, converted to the function's return type.
+        """Return a completed task's output, converted to this function's return type.
 
         Raises:
-            TaskNotCompleted: as `Task.result` does.
+            TaskNotCompleted: for the same reasons as in `Task.result`.
             InvalidPayload: if the output can't be converted.
             InvalidOptions: if the task belongs to another function.
         """

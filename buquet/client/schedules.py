@@ -42,28 +42,33 @@ MAX_SCHEDULE_WRITE_TRIES = 10
 
 
 class PeriodicOptions(InheritedOptions, total=False):
-    """The options of `@tasks.periodic`: when the schedule runs, and the options of its tasks."""
+    """The options of `Registry.periodic`.
+
+    You can also pass these `SubmitOptions`, which apply to each task that the schedule creates:
+    `priority`, `max_retries`, `retry_policy`, `timeout_seconds`, `max_reschedules` and `headers`.
+    """
 
     every: Duration | None
-    """The time between two runs, instead of a cron line."""
+    """The interval between runs, counted from `starts_at`. Use this instead of a cron
+    expression."""
     timezone: str | tzinfo
-    """The time zone of the cron line, such as `Europe/Berlin`; UTC by default."""
+    """The time zone of the cron expression, such as `Europe/Berlin`. Defaults to UTC."""
     starts_at: datetime | None
-    """No run is due before this time; now by default."""
+    """The earliest time at which a run can be due. Defaults to now."""
     ends_at: datetime | None
     """No run is due at or after this time."""
     catch_up: CatchUp | str
-    """Which missed runs to make up for: see `CatchUp`."""
+    """Which missed runs to make up for: `latest` (the default), `all` or `none`. See `CatchUp`."""
     ttl: Duration | str | None
     """The deadline of each run, counted from when it is due. `"next"` means that a run expires when
     the following one is due."""
 
 
 class ScheduleOptions(PeriodicOptions, total=False):
-    """The options of `queue.schedules.save`: those of `PeriodicOptions`, plus `cron`."""
+    """The options of `Schedules.save`, which are all `PeriodicOptions` and `cron`."""
 
     cron: str | None
-    """A cron line such as `0 3 * * *`, or a shorthand such as `@daily`."""
+    """A cron expression such as `0 3 * * *`, or a shorthand such as `@daily`."""
 
 
 @public
@@ -153,7 +158,7 @@ def _seconds_or_none(value: Any, option: str) -> float | None:
 
 
 class Schedules:
-    """The schedules of a queue: `queue.schedules`."""
+    """Manages a queue's schedules. You get this object from `queue.schedules`."""
 
     def __init__(self, ledger: Ledger, intake: Intake, hooks: HookRunner) -> None:
         self._ledger = ledger
@@ -162,12 +167,12 @@ class Schedules:
         self._planner = Planner(ledger, self._records, hooks)
 
     def __iter__(self) -> Iterator[Schedule]:
-        """Read all schedules, by name."""
+        """Iterate over all schedules, in order of their names."""
         found = read_each(self._ledger.store, self._records.current, self._records.listed())
         return iter([saved.schedule for saved in found if saved])
 
     def get(self, name: str) -> Schedule:
-        """Read a schedule.
+        """Return the schedule with this name.
 
         Raises:
             ScheduleNotFound: if no schedule has this name.
@@ -180,15 +185,16 @@ class Schedules:
     def save(
         self, name: str, task_type: str, input: Any = None, **options: Unpack[ScheduleOptions]
     ) -> Schedule:
-        """Save a schedule, and replace any other of this name.
+        """Save a schedule and return it, replacing any schedule with the same name.
 
-        Runs of the old one that are planned for later are cancelled. If nothing differs, nothing
-        changes.
+        Replacing a schedule cancels the future runs that it had planned. Saving an identical
+        schedule has no effect. See `ScheduleOptions` for the options.
 
         Raises:
-            TypeError: if there is no such option.
+            TypeError: if you pass an unknown option.
             InvalidOptions: if an option is out of range or contradicts another.
-            InvalidPayload: if the input is not JSON, too large, or against its schema.
+            InvalidPayload: if the input can't be serialized as JSON, is too large, or violates its
+                schema.
         """
         input = self._stored_input(task_type, input)
         settled = with_defaults(options, self._intake.options(task_type, input, {}))
@@ -197,12 +203,13 @@ class Schedules:
         )
 
     def declare(self, given: Periodic) -> Schedule:
-        """Save a schedule declared in code, unless one of its name was saved by hand.
+        """Save a schedule that is declared in code. Workers call this when they start.
 
-        A disabled schedule stays disabled. A worker calls this when it starts.
+        If you have saved a schedule with the same name by hand, it is left unchanged. A disabled
+        schedule stays disabled.
 
         Raises:
-            BuquetError: as `save` does.
+            BuquetError: for the same reasons as in `save`.
         """
 
         def edit(old: Schedule | None, now: datetime) -> Schedule:
@@ -237,7 +244,7 @@ class Schedules:
         return self._set_enabled(name, is_enabled=True)
 
     def disable(self, name: str) -> Schedule:
-        """Disable a schedule. Runs that are planned for later are cancelled.
+        """Disable a schedule. This cancels the future runs that are already planned.
 
         Raises:
             ScheduleNotFound: if no schedule has this name.
@@ -253,7 +260,7 @@ class Schedules:
         return self._change(name, edit)
 
     def delete(self, name: str) -> None:
-        """Delete a schedule. Runs that are planned for later are cancelled.
+        """Delete a schedule. This cancels the future runs that are already planned.
 
         Raises:
             ScheduleNotFound: if no schedule has this name.
@@ -296,19 +303,21 @@ class Schedules:
         )
 
     def plan(self, ahead: Duration = PLAN_AHEAD, *, regularly: bool = False) -> int:
-        """Store the runs that are due within a time, and those that were missed.
+        """Create the tasks for upcoming and missed runs.
 
-        Sweepers call this. Several may do so at the same time: each run is stored once.
+        Sweepers call this for you. Each run is stored once, even if several sweepers plan at the
+        same time.
 
         Args:
-            ahead: how far to plan.
-            regularly: have schedules that are saved before the next call planned this far too.
+            ahead: how far into the future to plan.
+            regularly: whether to plan equally far for schedules that are saved before the next
+                call.
 
         Returns:
-            How many were stored.
+            The number of runs that were stored.
 
         Raises:
-            StoreError: if the store can't be used; the rest is planned next time.
+            StoreError: if the store can't be used. The next call plans the remaining runs.
         """
         return self._planner.plan_all(seconds(ahead, what="ahead"), regularly=regularly)
 

@@ -107,14 +107,14 @@ def _connect(options: dict[str, Any]) -> Queue:
 
 
 class Buquet(Registry):
-    """The tasks of a Flask app, and the queue to which it submits them.
+    """The Flask extension, a `buquet.Registry` that submits tasks to your app's queue.
 
-    Create it where the tasks are declared, without an app. Several apps may share it, each with its
-    own queue: `current_app` decides.
+    Create it in the module where you declare your tasks, which doesn't need an app. Several apps
+    can share the extension, each with its own queue. Tasks go to the queue of `current_app`.
 
     Args:
-        app: an app to initialize, if there is no factory.
-        **defaults: for its functions, as in `Registry`.
+        app: the app to initialize. If you use an app factory, call `init_app` instead.
+        **defaults: default `buquet.HandlerOptions`, which each function can override.
     """
 
     def __init__(self, app: Flask | None = None, **defaults: Unpack[HandlerOptions]) -> None:
@@ -127,19 +127,20 @@ class Buquet(Registry):
             self.init_app(app)
 
     def init_app(self, app: Flask, *, sessions: Iterable[Any] | None = None) -> None:
-        """Open the queue that an app's configuration names, and add `flask buquet`.
+        """Set up the app's queue from its configuration, and add the `flask buquet` command.
 
-        `BUQUET_URL` is its URL, and any other `BUQUET_…` an option of `connect`. Nothing is sent to
-        the store yet, so a server may fork after this.
+        `BUQUET_URL` is the queue's URL, and every other `BUQUET_…` setting is an option of
+        `buquet.connect`. Nothing is sent to the store yet, so your server can fork afterwards.
 
-        A test can also set `BUQUET_URL` after this. If it turns on `TESTING` only then, it gets a
-        queue in memory.
+        A test can still set `BUQUET_URL` after this call. A test that turns on `TESTING` only after
+        this call gets an in-memory queue.
 
         Args:
             app: the app.
-            sessions: all its `scoped_session` objects, apart from that of Flask-SQLAlchemy. Without
-                this, they are searched for once, when a task or a hook runs in its caller's thread.
-                That misses one that is created later, or that `gc.freeze` hides.
+            sessions: all of the app's `scoped_session` objects, except Flask-SQLAlchemy's. If you
+                omit this, buquet searches for them once, when a task or hook first runs in its
+                caller's thread. The search misses sessions that are created later or hidden by
+                `gc.freeze`.
 
         Raises:
             TypeError: if `sessions` is not a list of `scoped_session` objects.
@@ -163,11 +164,11 @@ class Buquet(Registry):
         See `buquet.contrib.sqlalchemy.submit_on_commit`.
 
         Args:
-            task: what to submit: `send_welcome.prepare(user_id=12)`.
-            session: a `Session` or a `scoped_session`; by default, that of Flask-SQLAlchemy.
+            task: the call to submit, such as `send_welcome.prepare(user_id=12)`.
+            session: a `Session` or a `scoped_session`. Defaults to Flask-SQLAlchemy's session.
 
         Raises:
-            ConfigurationError: if there is no session, and the app has no Flask-SQLAlchemy.
+            ConfigurationError: if you pass no session and the app doesn't use Flask-SQLAlchemy.
         """
         if session is None:
             db = _db_of(current_app)
@@ -224,7 +225,7 @@ class Buquet(Registry):
 
         Args:
             app: the app.
-            **settings: see `Worker`.
+            **settings: the options of `buquet.Worker`.
 
         Raises:
             ConfigurationError: if the app has no queue, or a setting is out of range.
@@ -333,7 +334,7 @@ def _current_app() -> Flask:
 @click.pass_obj
 @with_appcontext  # `app.test_cli_runner()` has none
 def _command(script: ScriptInfo, arguments: tuple[str, ...]) -> None:
-    """Run the tasks of this app, and look after them: see flask buquet --help."""
+    """Run and manage your app's tasks. See flask buquet --help."""
     from buquet.cli.app import main  # noqa: PLC0415 -- a web process does not need it
     from buquet.cli.session import Site, within  # noqa: PLC0415
 

@@ -28,10 +28,10 @@ _instrumented_workers: WeakSet[Worker] = WeakSet()
 
 
 def instrument(target: Queue | Worker) -> None:
-    """Trace all submits through a queue, or also all attempts of a worker.
+    """Trace a queue's submits with OpenTelemetry. If you pass a worker, also trace its attempts.
 
-    Call it before other middleware is added: it is then part of the spans. A second call for the
-    same queue or worker changes nothing.
+    Call this before you add other middleware, so that the spans include that middleware. A second
+    call for the same queue or worker has no effect.
     """
     queue = target.queue if isinstance(target, Worker) else target
     if _trace_submit not in queue.intake.middleware:

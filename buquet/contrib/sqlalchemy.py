@@ -51,34 +51,38 @@ class _Transaction:
 def submit_on_commit(
     task: NewTask, *, session: Session | scoped_session[Any], queue: Queue
 ) -> str | None:
-    """Submit a task once the session's transaction is committed.
+    """Submit a task when the session's transaction commits.
 
-    The call is checked and copied now. It is dropped if the transaction, or the savepoint in which
-    it is made, is rolled back, or if the session is closed first. Its delay and deadline count from
-    the commit. A task that is refused then, as when its dependency was rolled back, is logged. If
-    the store fails, `commit` raises a `StoreError`, with its data saved. On a bucket, a commit with
-    more than eight calls stores them in parallel.
+    The task is validated and copied when you call this function. It is discarded if the transaction
+    or the enclosing savepoint is rolled back, or if the session is closed before the commit. Its
+    delay and deadline count from the commit.
 
-    Only the session's commit counts, even if its connection has an outer transaction that may
-    still roll back. On SQLite, savepoints need the set-up that SQLAlchemy describes in
+    If the task is rejected after the commit, for example because its dependency was rolled back,
+    the error is logged. If the store fails, `commit` raises a `StoreError` although your data is
+    saved. On a bucket, a commit with more than eight calls stores them in parallel.
+
+    The task is submitted when the session commits, even if its connection has an outer transaction
+    that may still roll back. On SQLite, savepoints need the set-up that SQLAlchemy describes in
     https://docs.sqlalchemy.org/en/20/dialects/sqlite.html.
 
-    In immediate mode, the task runs at the end of `commit`. Without Flask, it can't use its
-    caller's scoped session inside `with session.begin():`, so call `session.commit()` yourself.
+    In immediate mode, the task runs at the end of `commit`. Unless you use Flask, the task can't
+    use its caller's scoped session inside `with session.begin():`, so call `session.commit()`
+    yourself.
 
     Args:
-        task: what to submit: `send_welcome.prepare(user_id=12)`, or a task type, an input and
-            perhaps options.
+        task: the call to submit, such as `send_welcome.prepare(user_id=12)`. You can also pass a
+            tuple of a task type, an input and, optionally, submit options.
         session: the session. If it has no transaction, this begins one, as `session.add` does.
         queue: the queue to submit to.
 
     Returns:
-        The id that the task will have; None if it has a key, which may lead to another task.
+        The id that the task will have. If the task has a unique or idempotency key, the result is
+        None, because the key may match an existing task.
 
     Raises:
         TypeError: if `task` is not a tuple, or `session` is not a synchronous session.
         InvalidOptions: if an option is not valid.
-        InvalidPayload: if the input is not JSON, or does not match its schema.
+        InvalidPayload: if the input can't be serialized as JSON, or does not match its schema.
     """
     require_prepared(task)
     own: object = session() if isinstance(session, scoped_session) else session

@@ -29,12 +29,14 @@ KEPT_ATTEMPTS = max(FAILURES_BY_SAMPLE_SIZE)
 @public
 @frozen
 class RecentAttempts:
-    """When a worker's last attempts at the tasks of one name ended, in epoch milliseconds."""
+    """When a worker's latest attempts finished, for the tasks of one name."""
 
     name: str
+    """The `Task.name` of the tasks."""
     failed: tuple[int, ...] = ()
-    """The attempts that failed, whether or not a retry follows."""
+    """When attempts failed, in epoch milliseconds, whether or not a retry followed."""
     completed: tuple[int, ...] = ()
+    """When attempts completed, in epoch milliseconds."""
     extra: Mapping[str, Any] = field(factory=dict, repr=False)
 
 

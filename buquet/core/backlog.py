@@ -20,13 +20,14 @@ NEAR_DEADLINE = timedelta(minutes=5)
 @public
 @define
 class Backlog:
-    """The unfinished tasks of one type."""
+    """The counts of unfinished tasks of one type."""
 
     task_type: str
+    """The type of the counted tasks."""
     ready: int = 0
-    """Due now."""
+    """How many tasks are due now."""
     scheduled: int = 0
-    """Scheduled for later, including retries."""
+    """How many tasks are scheduled for later, including retries."""
     near_expiration: int = 0
     """How many tasks have a deadline within five minutes. Tasks that are due later count only if
     they are retries. When estimated from index keys, it includes every task of a batch that has
@@ -34,23 +35,24 @@ class Backlog:
     oldest_due_at: datetime | None = None
     """When the oldest ready task was due."""
     running: int = 0
-    """How many tasks are running or claimed. Only reading the batches shows this; index keys
-    don't."""
+    """How many tasks are running or claimed. This is only known if the batches were read, because
+    index keys don't show it."""
     retrying: int = 0
-    """Scheduled tasks that wait after a failed attempt."""
+    """How many of the scheduled tasks are waiting to retry after a failed attempt."""
     waiting: int = 0
-    """Waiting for dependencies, and so neither ready nor scheduled."""
+    """How many tasks are waiting for dependencies. They count as neither ready nor scheduled."""
     late: int = 0
-    """Past their deadline, and not marked expired yet. They are in none of the other counts."""
+    """How many tasks are past their deadline but not yet marked expired. They aren't included in
+    any other count."""
 
     @property
     def pending(self) -> int:
-        """How many are ready, scheduled or waiting."""
+        """How many tasks are ready, scheduled or waiting."""
         return self.ready + self.scheduled + self.waiting
 
     @property
     def postponed(self) -> int:
-        """How many are scheduled, and not retrying."""
+        """How many tasks are scheduled for later, excluding retries."""
         return self.scheduled - self.retrying
 
     def add(
@@ -89,7 +91,8 @@ class Backlog:
         """Add the tasks of an index entry to the counts, as an estimate.
 
         The entry's key says how many tasks were unfinished when it was written. `not_pending` of
-        them are known to have ended or started since, and `late` of them are past their deadline.
+        them are known to have finished or started since, and `late` of them are past their
+        deadline.
         """
         self.late += late
         is_near = entry.has_expired_at(now + NEAR_DEADLINE) and not entry.has_expired_at(now)

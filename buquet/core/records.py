@@ -41,8 +41,9 @@ class Progress:
     """The progress of an attempt, as its handler has reported it."""
 
     fraction: float
-    """From 0 to 1."""
+    """How much of the work is done, from 0 to 1."""
     text: str
+    """A message for people to read."""
     at: datetime = field(validator=require_timezone)
     """When the progress was reported."""
     data: Any = field(default=None, kw_only=True)
@@ -53,13 +54,16 @@ class Progress:
 @public
 @frozen
 class Ended:
-    """How many tasks ended within a minute, by outcome."""
+    """How many tasks finished within one minute, by final status."""
 
     minute: int
     """The minute since the epoch."""
     completed: int = 0
+    """How many tasks completed."""
     failed: int = 0
+    """How many tasks failed."""
     expired: int = 0
+    """How many tasks expired."""
     extra: Mapping[str, Any] = field(factory=dict, repr=False)
 
 
@@ -69,14 +73,21 @@ class WorkerRecord:
     """The state that a worker reports with each heartbeat."""
 
     id: str
+    """The worker's id."""
     host: str
+    """The name of the worker's host."""
     pid: int
+    """The worker's process id."""
     threads: int
+    """How many handlers the worker can run at the same time."""
     task_types: tuple[str, ...]
+    """The task types that the worker serves."""
     started_at: datetime = field(validator=require_timezone)
+    """When the worker started."""
     heartbeat_at: datetime = field(validator=require_timezone)
+    """When the worker sent this heartbeat."""
     lease_expires_at: datetime = field(validator=require_timezone)
-    """When its claims end without another heartbeat."""
+    """When the worker loses its tasks unless it sends another heartbeat."""
     running: tuple[str, ...] = ()
     """The ids of the tasks that the worker has claimed."""
     names: Mapping[str, str] = field(factory=dict, repr=False)
@@ -87,9 +98,9 @@ class WorkerRecord:
     """The claim that each report in `progress` belongs to, by task id. Workers of 0.5 and earlier
     leave it empty."""
     counters: Mapping[str, int] = field(factory=dict)
-    """How many tasks it has completed, failed, …"""
+    """How many tasks the worker has completed, failed, and so on."""
     ended: tuple[Ended, ...] = ()
-    """How many tasks ended in each minute of the last hour, without empty minutes."""
+    """How many tasks finished in each minute of the last hour. Empty minutes are left out."""
     recent: Mapping[str, Any] = field(factory=dict, repr=False)
     """The ids of the batches in which the worker most recently ended tasks, each with that time in
     epoch seconds. Only versions up to 0.6 report them."""
@@ -105,12 +116,13 @@ class WorkerRecord:
     unrung_at: datetime | None = field(default=None, validator=require_timezone, repr=False)
     """When the last task was written that the worker found without a ring. Only 0.4 reports it."""
     poll_max: float | None = field(default=None, repr=False)
-    """Its `poll_max` in seconds. Workers with the same value share the polls that no ring prompts.
-    It is None for those that don't: bursts, drains, and workers of 0.4 and earlier."""
+    """The worker's `poll_max` in seconds. Workers with the same value take turns at the polls that
+    the doorbell doesn't trigger. It is None for bursts, drains, and workers on 0.4 or earlier,
+    which don't share these polls."""
     attempts: tuple[RecentAttempts, ...] = field(default=(), repr=False)
     """The last attempts of each type that has failed lately. Versions up to 0.6 report none."""
     stalled_since: datetime | None = field(default=None, validator=require_timezone, repr=False)
-    """Since when each heartbeat has found all threads taken, and no task has completed."""
+    """The time since which no task has completed and every heartbeat has found all threads busy."""
     keeps_journal: bool = field(default=False, repr=False)
     """Whether it records the entries that it deletes. Versions up to 0.6 don't."""
     extra: Mapping[str, Any] = field(factory=dict, repr=False)
@@ -124,7 +136,7 @@ class WorkerRecord:
         return self.version != "0.1.0"
 
     def is_lapsed_at(self, now: datetime) -> bool:
-        """Return whether the worker has failed to send a heartbeat in time.
+        """Return whether the worker's lease has expired because it sent no heartbeat in time.
 
         Raises:
             InvalidOptions: if `now` is not a datetime.
@@ -138,9 +150,11 @@ class Pause:
     """When a task type or a named queue was paused, by whom, and until when."""
 
     since: datetime = field(validator=require_timezone)
+    """When the pause began."""
     by: str
+    """Who paused the tasks."""
     until: datetime | None = field(default=None, kw_only=True, validator=require_timezone)
-    """When the pause ends by itself; None if it lasts until `resume`."""
+    """When the pause ends by itself, or None if it lasts until `resume`."""
     extra: Mapping[str, Any] = field(factory=dict, repr=False)
 
 

@@ -47,18 +47,19 @@ _check_fraction = _number_validator(lambda part: 0 <= part <= 1, "from 0 to 1")
 @public
 @frozen
 class RetryPolicy:
-    """How long to wait before a retry: exponential backoff, capped, with jitter."""
+    """How long to wait before each retry, using exponential backoff with a cap and jitter."""
 
     initial_seconds: float = field(default=1.0, converter=_to_seconds, validator=_check_wait)
     """The wait before the first retry."""
     factor: float = field(default=2.0, validator=_check_factor)
-    """By which factor each wait is longer than the previous one."""
+    """The factor by which the wait grows with each retry."""
     max_seconds: float = field(
         default=_DEFAULT_MAX_SECONDS, converter=_to_seconds, validator=_check_wait
     )
-    """No wait is longer than this. By default an hour, or `initial_seconds` if that is longer."""
+    """The longest wait. Defaults to an hour, or to `initial_seconds` if that is longer."""
     jitter: float = field(default=0.5, validator=_check_fraction)
-    """The fraction of a wait that is random: 0 for none of it, 1 for all."""
+    """The fraction of each wait that is random, from 0 to 1. The default of 0.5 shortens each wait
+    by up to half."""
 
     extra: Mapping[str, Any] = field(factory=dict, kw_only=True, repr=False)
     """Stored fields that this version of buquet does not know. They are written back unchanged."""

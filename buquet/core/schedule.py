@@ -39,7 +39,7 @@ _SCHEDULE_NAME = re.compile(r"[A-Za-z0-9._:-]{1,128}")
 
 
 class CatchUp(StrEnum):
-    """Which missed runs to make up for after a time without a sweeper."""
+    """Which missed runs to make up for after a period in which no worker or sweeper ran."""
 
     LATEST = "latest"
     """Make up for only the latest missed run."""
@@ -71,37 +71,51 @@ def _check_name(_: object, __: Attribute[str], value: Any) -> None:
 @public
 @frozen(kw_only=True)
 class Schedule:
-    """A recurring task: what to submit, and when."""
+    """A saved schedule, which says what task to submit and when."""
 
     name: str = field(validator=_check_name)
+    """The schedule's name."""
     task_type: str
+    """The type of the tasks that the schedule creates."""
     input: Any = field(default=None, repr=False)
+    """The input of each task."""
     input_defaults: str = field(default="", repr=False)
     """An encoded record of which input fields were left to their defaults, as in
     `Task.input_defaults`."""
     cron: str | None = None
-    """Five fields, or a shorthand such as `@daily`. Days and hours are in the time zone."""
+    """A cron expression with five fields, or a shorthand such as `@daily`. Its days and hours are
+    in `timezone`."""
     every_seconds: float | None = None
-    """The time between two runs, counted from `starts_at`. Either this or `cron` is given."""
+    """The `every` option in seconds, counted from `starts_at`. A schedule has either this interval
+    or `cron`."""
     timezone: str = "UTC"
+    """The time zone of `cron`."""
     starts_at: datetime
     """No run is due before this time."""
     ends_at: datetime | None = None
     """No run is due at or after this time."""
     catch_up: CatchUp = field(default=CatchUp.LATEST, converter=_parse_catch_up)
+    """Which missed runs to make up for."""
 
     ttl_seconds: float | None = None
-    """The deadline of each run, counted from when it is due."""
+    """The `ttl` option in seconds. This is each run's deadline, counted from when it is due."""
     expires_at_next: bool = False
-    """If true, a run expires unless it has started by the time that the next run is due."""
+    """Whether a run expires unless it starts before the next run is due, as set by `ttl="next"`."""
     priority: int = 0
+    """The priority of each task."""
     max_retries: int = 3
+    """How many times each task may be retried."""
     retry_policy: RetryPolicy = RetryPolicy()
+    """How long to wait before each retry."""
     timeout_seconds: float | None = None
+    """How long one attempt may run."""
     max_reschedules: int | None = None
+    """How many times a handler may reschedule each task, or None for no limit."""
     headers: Mapping[str, str] = field(factory=dict, repr=False)
+    """The headers of each task."""
 
     is_enabled: bool = True
+    """Whether the schedule is enabled."""
     is_declared: bool = False
     """Whether the schedule is declared in code, so that a starting worker updates it."""
     changed_at: datetime
@@ -178,7 +192,7 @@ class Schedule:
         return django_function_of(self.task_type, self.input) or self.task_type
 
     def next_run(self, now: datetime) -> datetime | None:
-        """Return the time of the next run; None if the schedule is disabled or has ended."""
+        """Return the time of the next run, or None if the schedule is disabled or has ended."""
         return next(self.after(now), None) if self.is_enabled else None
 
     def after(self, moment: datetime) -> Iterator[datetime]:
@@ -259,7 +273,7 @@ class Schedule:
         return self.back_from(self.planned_until)
 
     def deadline(self, due: datetime) -> datetime | None:
-        """Return the deadline of the run that is due at a time; None if it has none."""
+        """Return the deadline of the run that is due at a time, or None if it has none."""
         if self.expires_at_next:
             return next(self.after(due), self.ends_at if self._is_before_end(due) else None)
         return None if self.ttl_seconds is None else due + timedelta(seconds=self.ttl_seconds)

@@ -63,16 +63,16 @@ class Dashboard:
     """A WSGI app that shows queues. Serve it alone, or mount it in another app.
 
     Args:
-        queues: a queue, or several by name.
+        queues: a queue, or a mapping of names to queues.
         token: a secret that grants access, through a link that ends with `?token=…`.
         viewer: authenticates requests in place of a token. It gets the WSGI environment, and
             returns a `Viewer`, or None to deny access.
         read_only: forbid all changes.
-        is_local: refuse requests for any host name but this machine's, against DNS rebinding.
+        is_local: refuse requests for any host name but this machine's, to prevent DNS rebinding.
 
     Raises:
-        ConfigurationError: if there is neither a token nor a viewer, or a queue's name is not
-            valid in a URL.
+        ConfigurationError: if there is neither a token nor a viewer, or a queue's name is not valid
+            in a URL.
     """
 
     def __init__(

@@ -37,38 +37,40 @@ ExceptionClasses = type[BaseException] | Iterable[type[BaseException]]
 
 
 class HandlerOptions(SubmitOptions, total=False):
-    """Options for all tasks of a type.
+    """The options of `Registry.task` and `Worker.task`, which apply to all tasks of a type.
 
-    `timeout_seconds` is not stored with each task: workers apply the value in their own code.
+    You can also pass any of the `SubmitOptions`, as defaults for the tasks that this process
+    submits. A `timeout_seconds` that you set here is not stored with each task. Instead, workers
+    use the value in their own code.
     """
 
     aliases: Iterable[str]
-    """Former names of the task type. Tasks that are stored under these run too."""
+    """Former names of the task type. The handler also runs tasks stored under these names."""
     other_queues: Iterable[str] | None
     """The named queues that a call may choose instead of the function's own."""
     concurrency: int | None
-    """How many tasks of the type a process runs at a time."""
+    """How many tasks of this type each process may run at the same time."""
     rate: str | None
-    """How many tasks of the type a process starts per unit of time: `5/s`, `10/m`, `100/15m`,
-    `1000/d`."""
+    """How many tasks of this type each process may start per unit of time, such as `5/s`, `10/m`,
+    `100/15m` or `1000/d`."""
     limit: Limit | None
-    """A limit that all workers share."""
+    """A `Limit` that applies across all workers."""
     fair: bool | str | Callable[..., object] | None
-    """Lets tenants take turns, so that the backlog of one holds up no other. It is the name of the
-    argument that has the tenant, or a function of the arguments. With True, the type is one
-    tenant."""
+    """Makes tenants take turns, so that one tenant's backlog doesn't hold up the others. Pass the
+    name of the argument that identifies the tenant, or a function of the arguments. True treats the
+    whole task type as one tenant."""
     isolate: bool
     """Whether attempts run in a child process, which can be killed."""
     forget_output: bool
-    """Whether to store None, whatever the function returns."""
+    """Whether to store None instead of the function's return value."""
     retry_on: ExceptionClasses | None
-    """Retry an attempt only if it raised one of these. Other exceptions fail the task at once."""
+    """The exception class or classes to retry. Any other exception fails the task immediately."""
     give_up_on: ExceptionClasses | None
-    """Fail the task at once if an attempt raised one of these."""
+    """The exception class or classes that fail the task immediately, without a retry."""
     input_schema: type | Validator | None
-    """The schema of an input: a class with fields, or an object with `validate(value)`."""
+    """Validates the input. Pass a class with fields, or an object with `validate(value)`."""
     output_schema: type | Validator | None
-    """The schema of an output."""
+    """Validates the output, in the same way as `input_schema`."""
 
 
 HANDLER_ONLY_OPTIONS = HandlerOptions.__annotations__.keys() - CommonOptions.__annotations__.keys()

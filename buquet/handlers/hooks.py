@@ -53,56 +53,58 @@ class HookDecorators:
     _task_hooks: TaskHooks
 
     def on_startup(self, hook: Function) -> Function:
-        """Call a function before the worker starts. If it raises, the run ends.
+        """Register a hook that runs before the worker starts. An exception in it ends the run.
 
         Raises:
-            ConfigurationError: for this and the other hooks, if it is no plain function, or takes
-                other arguments.
+            ConfigurationError: if the hook isn't a plain function, or takes the wrong arguments.
+                This applies to all hooks.
         """
         return register(hook, self._task_hooks.startup)
 
     def on_shutdown(self, hook: Function) -> Function:
-        """Call a function after the worker has stopped."""
+        """Register a hook that runs after the worker has stopped."""
         return register(hook, self._task_hooks.shutdown)
 
     def middleware(self, surround: Function) -> Function:
-        """Wrap each attempt in a context manager, in the thread of its handler.
+        """Register middleware that wraps each attempt, in the handler's thread.
 
-        The function gets the `TaskContext` and returns a context manager, or has one `yield`, as
-        with `contextlib.contextmanager`. The first one registered is the outermost, and those of a
-        worker surround those of a registry. If it raises, the attempt fails.
+        Your function receives the `TaskContext`. It must either return a context manager or yield
+        once, as with `contextlib.contextmanager`. If it raises an exception, the attempt fails.
+
+        The middleware that you register first is the outermost, and a worker's middleware wraps a
+        registry's middleware.
         """
         return register_middleware(surround, self._task_hooks.middleware)
 
     def on_start(self, hook: Function) -> Function:
-        """Call a function with each task that this worker starts.
+        """Register a hook that receives each task that this worker starts.
 
         The handler does not wait for the hook.
         """
         return register(hook, self._task_hooks.start, "task")
 
     def on_success(self, hook: Function) -> Function:
-        """Call a function with each task that this worker has completed."""
+        """Register a hook that receives each task that this worker has completed."""
         return register(hook, self._task_hooks.success, "task")
 
     def on_error(self, hook: Function) -> Function:
-        """Call a function with the task and the exception of each failed attempt."""
+        """Register a hook that receives the task and the exception of each failed attempt."""
         return register(hook, self._task_hooks.error, "task", "exception")
 
     def on_retry(self, hook: Function) -> Function:
-        """Call a function with each task that has failed in this worker and will be retried."""
+        """Register a hook that receives each task that fails in this worker and will be retried."""
         return register(hook, self._task_hooks.retry, "task")
 
     def on_failed(self, hook: Function) -> Function:
-        """Call a function with each task whose status this process changes to `failed`."""
+        """Register a hook that receives each task that this process marks as `failed`."""
         return register(hook, self._task_hooks.failed, "task")
 
     def on_expired(self, hook: Function) -> Function:
-        """Call a function with each task whose status this process changes to `expired`."""
+        """Register a hook that receives each task that this process marks as `expired`."""
         return register(hook, self._task_hooks.expired, "task")
 
     def on_cancelled(self, hook: Function) -> Function:
-        """Call a function with each task whose status this process changes to `cancelled`."""
+        """Register a hook that receives each task that this process marks as `cancelled`."""
         return register(hook, self._task_hooks.cancelled, "task")
 
 

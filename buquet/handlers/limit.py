@@ -39,21 +39,23 @@ def parse_rate(text: Any) -> Rate:
 @public
 @frozen
 class Limit:
-    """A limit for the whole fleet. Task types that name the same limit share it.
+    """A concurrency or rate limit that applies across all workers.
 
     Raises:
-        InvalidOptions: if it limits nothing, or an argument is not valid.
+        InvalidOptions: if you set neither `concurrency` nor `rate`, or an argument is invalid.
     """
 
     name: str
+    """The limit's name. Task types that use the same name share the limit."""
     concurrency: int | None = field(default=None, kw_only=True)
-    """How many tasks run at a time."""
+    """How many tasks may run at the same time."""
     rate: str | None = field(default=None, kw_only=True)
-    """How many tasks start per unit of time, evenly spaced: `25/s`, `10/m`, `100/15m`, `1000/d`."""
+    """How many tasks may start per unit of time, such as `25/s`, `10/m`, `100/15m` or `1000/d`. The
+    starts are evenly spaced."""
     per: str | Callable[..., object] | None = field(default=None, kw_only=True)
-    """Applies the limit separately to each value, such as each customer. It is the name of the
-    task's argument that has the value, or a function that computes it from arguments, which it
-    takes by name."""
+    """Applies the limit separately to each value, such as each customer. Pass the name of a task
+    argument, or a function that takes task arguments by name and returns the value. For a handler
+    declared with `Worker.task`, pass a field of the input or a function of the input."""
 
     def __attrs_post_init__(self) -> None:
         """Refuse arguments that would otherwise fail only in a worker."""

@@ -21,31 +21,33 @@ class HasId(Protocol):
 
 
 class Deadline(TypedDict, total=False):
-    """A deadline, given in one of three ways."""
+    """A deadline, given as `ttl`, `ttl_seconds` or `expires_at`. See `SubmitOptions`."""
 
     ttl: Duration | None
-    """The deadline, counted from when the task is due."""
+    """The deadline as a duration, counted from when the task is due. The task expires unless it
+    starts within this time."""
     ttl_seconds: Duration | None
-    """The same as `ttl`."""
+    """An alias of `ttl`."""
     expires_at: datetime | None
-    """The deadline: start before this, or never."""
+    """The deadline as a datetime. The task expires unless it starts before this time."""
 
 
 class InheritedOptions(TypedDict, total=False):
     """The options that a resubmitted task takes from its original, and a run from its schedule."""
 
     timeout_seconds: Duration | None
-    """How long one attempt may run."""
+    """How long one attempt may run. Defaults to the handler's timeout, or else 300 seconds."""
     max_retries: int
-    """How many retries after the first attempt; 3 by default."""
+    """How many times to retry the task after its first attempt. Defaults to 3."""
     retry_policy: RetryPolicy
-    """How long to wait before a retry."""
+    """How long to wait before each retry. See `RetryPolicy` for the default."""
     priority: int
-    """-100 to 100; higher runs first."""
+    """The priority, from -100 to 100. Tasks with a higher priority run first. Defaults to 0."""
     max_reschedules: int | None
-    """How often a handler may reschedule it; None for no limit."""
+    """How many times a handler may reschedule the task. The default, None, sets no limit."""
     headers: Mapping[str, str] | None
-    """Strings that travel with the task, for middleware; up to 16,384 characters in all."""
+    """Strings to store with the task, for middleware and the `with_headers` filter. They can have
+    up to 16,384 characters in total."""
 
 
 INHERITED_OPTIONS = tuple(InheritedOptions.__annotations__)
@@ -55,44 +57,56 @@ class CommonOptions(Deadline, InheritedOptions, total=False):
     """The options that mean the same for a call, as a function's default, and in a bulk action."""
 
     schedule_at: datetime | None
-    """When the task is due: it does not start earlier."""
+    """When the task is due. It won't start before this time."""
     delay: Duration | None
-    """How long from now the task is due."""
+    """How long after the submit the task is due. A negative delay means now."""
     forget_input: Literal["completed", "ended"] | None
-    """When the input leaves the store: once the task has completed, or has ended in any way."""
+    """When to delete the input from the store. Pass `"completed"` to delete it when the task
+    completes, or `"ended"` to delete it when the task reaches any final status."""
 
     depends_on: HasId | UUID | str | Iterable[HasId | UUID | str] | None
-    """The tasks that must complete before it starts: a task, an id, or a list of either."""
+    """The tasks that must complete before this task starts. Pass a task, an id, or a list of tasks
+    or ids."""
     on_dependency_failure: Literal["cancel", "run"]
-    """What happens if a dependency ends without completing: `cancel` (the default) cancels this
-    task, and `run` starts it anyway once all dependencies have ended."""
+    """What happens if a dependency finishes without completing: `cancel` (the default) cancels this
+    task, and `run` starts it anyway once all dependencies have finished."""
 
     unique: str | bool | None
-    """A key: while a task with this type and key is unfinished, no second one is stored. True uses
-    the input as the key."""
+    """A key that prevents duplicates. While a task with the same type and key is unfinished, no
+    second task is stored. Pass True to use the input as the key."""
     unique_for: Duration | None
-    """How long the key stays reserved after the task has ended."""
+    """How long the unique key stays reserved after the task finishes."""
     on_conflict: OnConflict | str
-    """What to do if the task with this key has a different input: see `OnConflict`."""
+    """What to do if a task with the same key has a different input: `raise` (the default),
+    `return`, `replace` or `debounce`. See `OnConflict`."""
     idempotency_key: str | None
-    """Like `unique`, but the key stays reserved for a day after the task has ended."""
+    """Like `unique`, but the key stays reserved for a day after the task has finished."""
     idempotency_ttl: Duration | None
-    """The same as `unique_for`."""
+    """How long an `idempotency_key` stays reserved after the task finishes. This is the same as
+    `unique_for`."""
     idempotency_scope: str | None
     """The namespace in which the unique or idempotency key must be unique. By default, it is the
     task's type."""
 
 
 class SubmitOptions(CommonOptions, total=False):
-    """The options of `submit`. All of them are optional."""
+    """The keyword arguments that you can pass when you submit a task. All are optional.
+
+    They are accepted by `TaskFunction.using`, `Queue.submit`, `Queue.submit_many`,
+    `Queue.submit_stream`, `Queue.resubmit` and `Queue.resubmit_many`.
+
+    A duration is a number of seconds or a `timedelta`, and a naive datetime means local time. To
+    remove a default, such as a function's deadline, pass None (see docs/tasks.md).
+    """
 
     queue_name: str | None
-    """The named queue, by which `buquet worker --queue-name` selects tasks. A function's own is
-    `default` unless given, and is not stored. A call may choose one of its `other_queues`."""
+    """The named queue, which `buquet worker --queue-name` uses to select tasks. On a function, it
+    defaults to `default` and is not stored with the tasks. On a call, you can choose one of the
+    function's `other_queues`."""
 
 
 class OnConflict(StrEnum):
-    """What a unique submit does if the task with its key has a different input."""
+    """What happens when you submit a unique task whose key is in use with a different input."""
 
     RAISE = "raise"
     """Raise `UniqueConflict`."""

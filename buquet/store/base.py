@@ -32,22 +32,26 @@ class Stored:
     """An object's bytes and etag."""
 
     body: bytes
+    """The object's content."""
     etag: str
+    """The tag that identifies this version of the object in conditional requests."""
 
 
 @public
 @frozen
 class Listed:
-    """A key in a listing, and when its object was last written (store's clock)."""
+    """One object in a listing."""
 
     key: str
+    """The object's key."""
     modified: datetime
+    """When the object was last written, by the store's clock."""
 
 
 @public
 @frozen
 class Conflict:
-    """A conditional write was refused: the object is not as the writer expected."""
+    """Returned when a conditional write is refused because its condition doesn't hold."""
 
 
 @frozen(slots=False)
@@ -55,11 +59,15 @@ class Change:
     """One commit: the index entries to add, one object to put, and the entries to delete."""
 
     key: str
+    """The key of the object to write."""
     body: bytes
+    """The object's new content."""
     if_match: str | None
-    """The etag of the object to replace; None to create one that must not exist."""
+    """The etag of the object to replace, or None to create an object that must not exist yet."""
     add: tuple[str, ...] = ()
+    """The keys of the index entries to add."""
     drop: tuple[str, ...] = ()
+    """The keys of the index entries to delete."""
     is_conditional: bool = field(default=True, kw_only=True)
     """Whether the put depends on `if_match`. If not, no other writer may ever use this key."""
     is_durable: bool = field(default=True, kw_only=True)
@@ -77,7 +85,7 @@ class Change:
 
 
 class Store(Protocol):
-    """Stores bytes under keys, with conditional writes.
+    """The interface of a store, which keeps bytes under keys and supports conditional writes.
 
     Methods raise only `StoreError`: `StoreUnavailable` when the store does not answer,
     `StoreAccessDenied` when it refuses, `StoreUnsuitable` when it lacks a feature. A write whose
@@ -93,10 +101,10 @@ class Store(Protocol):
     collect their commits into groups."""
 
     give_up_after: float | None = None
-    """How many seconds an operation may wait for the store; None if there is no such limit."""
+    """How many seconds an operation may wait for the store, or None if there is no such limit."""
 
     def get(self, key: str, *, unless: str | None = None) -> Stored | None:
-        """Read an object; None if there is none, or if its etag is `unless`."""
+        """Return an object, or None if it doesn't exist or its etag equals `unless`."""
 
     def get_many(self, keys: Sequence[str]) -> dict[str, Stored]:
         """Read up to a few hundred objects by key. Missing objects are left out."""
@@ -105,7 +113,7 @@ class Store(Protocol):
     def put(
         self, key: str, body: bytes, *, if_match: str | None = None, if_absent: bool = False
     ) -> str | Conflict:
-        """Write an object, on a condition if one is given; return its new etag."""
+        """Write an object and return its new etag, or a `Conflict` if a given condition fails."""
 
     def commit(self, change: Change) -> str | Conflict:
         """Write a change's new entries, put its object if the condition holds, delete old entries.
@@ -129,7 +137,7 @@ class Store(Protocol):
         return answers
 
     def delete(self, keys: Iterable[str]) -> None:
-        """Delete objects in bulk; missing ones are fine."""
+        """Delete objects in bulk, ignoring any that don't exist."""
 
     def delete_if(self, key: str, etag: str) -> bool:  # noqa: ARG002 -- for implementations
         """Delete an object if it has this etag, and return whether it was deleted.
@@ -137,15 +145,16 @@ class Store(Protocol):
         If the store's response is lost, this may return False although the object was deleted.
 
         Raises:
-            StoreUnsuitable: unless a store implements it. Only pruning needs it.
+            StoreUnsuitable: if the store doesn't implement this method. Only pruning needs it.
         """
         raise StoreUnsuitable("conditional deletes", f"{type(self).__name__} has no delete_if.")
 
     def list(self, prefix: str, *, after: str = "", limit: int = PAGE) -> list[Listed]:
-        """Return the keys that start with `prefix` and sort after `after`, in order of their UTF-8 bytes.
+        """Return the keys that start with `prefix` and sort after `after`, in UTF-8 byte order.
 
-        Fewer than `limit` means that there are no more. `limit` is at most 1,000.
-        """  # noqa: E501 -- one sentence
+        A result with fewer than `limit` keys means that there are no more keys. `limit` is at most
+        1,000.
+        """
 
     def now(self) -> datetime:
         """Return the store's time."""
@@ -155,10 +164,10 @@ class Store(Protocol):
         return self.now()
 
     def revision(self) -> object:
-        """Return a value that changes whenever anybody writes; None if that needs a request.
+        """Return a value that changes with every write, or None if that would take a request.
 
-        It takes the place of the doorbell: a worker asks forty times a second, and looks for tasks
-        when it has changed. It never raises.
+        Workers use this instead of the doorbell. They call it forty times per second, and look for
+        tasks when the value changes. It never raises an exception.
         """
         return None
 

@@ -36,10 +36,11 @@ is_committing = ContextVar("buquet_is_committing", default=False)
 
 
 class BucketStore(Store, Forkable):
-    """The base of a store that has conditional writes, but no transactions.
+    """A base class for stores that have conditional writes but no transactions.
 
-    A subclass implements `get`, `put`, `list` and `delete`, and `delete_if` for pruning. If it has
-    connections, it also implements `create_client`, and reaches them only through `client`.
+    In your subclass, implement `get`, `put`, `list` and `delete`, and `delete_if` to support
+    pruning. If your store has connections, also implement `create_client`, and use the connections
+    only through `client`.
 
     Args:
         give_up_after: how many seconds an operation may wait for the store: see `try_timeouts`.
@@ -89,7 +90,7 @@ class BucketStore(Store, Forkable):
 
     @property
     def client(self) -> Any:
-        """The client of this process. It is made on first use, and anew after a fork."""
+        """This process's client. It is created on first use, and again after a fork."""
         detect_unhooked_fork()
         with taking_turns((id(self), "client")):
             if self._process_client is None:
@@ -99,7 +100,7 @@ class BucketStore(Store, Forkable):
     def try_timeouts(self, request: str) -> Iterator[float]:
         """Yield the timeout in seconds for each try of a request, and wait between two tries.
 
-        The tries end with `give_up_after`, or else after about twenty seconds.
+        The iterator ends when `give_up_after` has passed, or by default after about twenty seconds.
 
         Args:
             request: `get`, `put`, `list` or `delete`, for the metrics.
@@ -117,7 +118,7 @@ class BucketStore(Store, Forkable):
     def note_server_time(self, date: datetime, elapsed: float | timedelta) -> None:
         """Learn the store's time from a response that has just arrived, even one with an error.
 
-        A store that never calls this goes by the clock of each machine.
+        If your store never calls this, each machine uses its own clock.
 
         Args:
             date: the server's time, with its zone, as in the header `Date`.

@@ -42,11 +42,11 @@ class _UnexpectedRefusal(Exception):
 def check_store(store: Store) -> None:
     """Write, list and delete one object, and check that the store honours conditions.
 
-    Some stores accept the conditional headers and ignore them. Two workers would own one task
-    there.
+    Some stores accept the conditional headers and ignore them. On such a store, two workers could
+    claim the same task.
 
     Raises:
-        StoreUnsuitable: if it does not; names the feature that is missing.
+        StoreUnsuitable: if the check fails. The exception names the missing feature.
         StoreError: if the store can't be used at all.
     """
     _run_with_retries(store, _check_writes_and_reads)
@@ -77,7 +77,7 @@ def check_deleting(store: Store) -> None:
     """Check that the store has the features that pruning needs.
 
     Raises:
-        StoreUnsuitable: if it does not.
+        StoreUnsuitable: if a feature is missing.
         StoreError: if the store can't be used at all.
     """
     check_conditional_deletes(store)

@@ -84,9 +84,9 @@ def open_store(
     on_request: Callable[[str], None] | None = None,
     **s3_options: Any,
 ) -> Store:
-    """Open the store that a URL, a bucket or a path names; by default, BUQUET_URL.
+    """Return the store for a URL, bucket or path. The default is the URL in `BUQUET_URL`.
 
-    Nothing is sent or opened before the store is used.
+    No request is sent and no file is opened until you use the store.
 
     Args:
         url: `s3://bucket/prefix`, `sqlite:///relative.db`, `sqlite:////absolute.db` or `memory:`;
@@ -94,15 +94,16 @@ def open_store(
         bucket: the name of an S3 bucket, instead of a URL.
         prefix: the prefix of all keys in the bucket.
         path: the path of a SQLite file, instead of a URL.
-        give_up_after: how many seconds an operation, such as a submit, waits for a store that does
-            not answer, or a locked file. Then it raises `StoreUnavailable`.
-        clock: the local clock.
+        give_up_after: how many seconds an operation, such as a submit, waits for an unresponsive
+            store or a locked file before it raises `StoreUnavailable`.
+        clock: the local clock, which you can replace in tests.
         on_request: called with the name of each request that goes to S3.
-        s3_options: passed on to `S3Store`, such as `endpoint_url`, `region_name` or `client`;
-            or to the plug-in.
+        s3_options: options for the plug-in or for `buquet.store.s3.S3Store`, such as `region_name`
+            or `client`. On S3, `endpoint_url` defaults to `BUQUET_ENDPOINT_URL`, and then to
+            boto3's settings.
 
     Raises:
-        ConfigurationError: unless the arguments name exactly one store, and suit it.
+        ConfigurationError: if the arguments don't name exactly one store, or don't suit that store.
     """
     _check_strings({"url": url, "bucket": bucket, "prefix": prefix} | s3_options)
     seconds = in_seconds(give_up_after)

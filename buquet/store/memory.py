@@ -14,7 +14,7 @@ from buquet.store.base import PAGE, Change, Conflict, Listed, Store, Stored, com
 
 
 class MemoryStore(Store):
-    """Objects in a dict. Nothing outlives the process; every call is atomic."""
+    """A store in memory. Every call is atomic, and the data is lost when the process exits."""
 
     def __init__(self, clock: Clock | None = None) -> None:
         self.clock: Clock = clock or SystemClock()
@@ -25,7 +25,7 @@ class MemoryStore(Store):
         renew_lock_after_fork(self, threading.RLock)
 
     def get(self, key: str, *, unless: str | None = None) -> Stored | None:
-        """Read an object; None if there is none, or if its etag is `unless`."""
+        """Return an object, or None if it doesn't exist or its etag equals `unless`."""
         with self._lock:
             stored, _ = self._objects.get(key, (None, None))
         return None if stored is None or stored.etag == unless else stored

@@ -64,24 +64,25 @@ class SweepReport:
     """The actions and findings of a sweep."""
 
     visited: int = 0
-    """Batches read."""
+    """How many batches were read."""
     expired: int = 0
+    """How many tasks were marked expired."""
     recovered: int = 0
-    """Tasks of dead workers that the sweep made pending again."""
+    """How many tasks of dead workers were made pending again."""
     failed: int = 0
-    """Tasks of dead workers that the sweep failed, since they had no attempts left."""
+    """How many tasks of dead workers failed because they had no attempts left."""
     cancelled: int = 0
-    """Tasks that the sweep cancelled: those of dead workers that had been asked to stop, and the
-    dependents of tasks that the sweep ended."""
+    """How many tasks were cancelled. This counts dead workers' tasks that had been asked to stop,
+    and the dependents of tasks that the sweep gave a final status."""
     tidied: int = 0
     """The number of stale entries and records that were deleted, plus missing entries that were
     restored."""
     errors: int = 0
-    """Batches that could not be read or written. The log has the details."""
+    """How many batches could not be read or written. The log has the details."""
     planned: int = 0
-    """Runs of schedules that were stored as tasks."""
+    """How many tasks were created for schedules."""
     pruned: int = 0
-    """Tasks that were deleted because of `prune_after`."""
+    """How many tasks were deleted because of `prune_after`."""
     backlog: dict[str, Backlog] = field(factory=dict)
     """The tasks that are due, by type."""
 
@@ -95,14 +96,15 @@ _COUNT_FIELDS = {each.name for each in fields(SweepReport)} - {"backlog", "plann
 
 
 class Sweeper:
-    """Sweeps a queue.
+    """Runs a queue's regular maintenance, called a sweep, without a worker.
 
-    Sweeps may overlap with each other and with workers: each change takes effect once.
+    You can run sweeps at the same time as other sweeps and workers. Each change takes effect once.
 
     Args:
         queue: the queue to sweep.
         threads: how many batches are visited at a time.
-        prune_after: how long after their end to delete tasks; None keeps them.
+        prune_after: how long to keep finished tasks before deleting them. None keeps them
+            indefinitely.
 
     Raises:
         InvalidOptions: if `prune_after` is less than a day.
@@ -138,14 +140,16 @@ class Sweeper:
     def sweep_once(
         self, *, full: bool = False, ahead: Duration = PLAN_AHEAD, stop: Event | None = None
     ) -> SweepReport:
-        """Expire late tasks, recover lost ones, delete stale entries, and plan schedules.
+        """Expire overdue tasks, recover lost tasks, delete stale entries, and plan schedules.
 
-        With `prune_after`, it also prunes among a few thousand objects, or with `full` among all.
+        If you have set `prune_after`, the sweep also checks a few thousand objects for tasks to
+        delete, or all objects if you pass `full`.
 
         Args:
             full: read every batch, restore missing entries, and have workers list them all.
-            ahead: how far ahead to plan schedules: beyond the next sweep.
-            stop: once it is set, no more tasks are ended. Those that were get their hooks.
+            ahead: how far ahead to plan schedules. This should reach beyond the next sweep.
+            stop: an event that interrupts the sweep. Once it is set, no more tasks get a final
+                status, but hooks still run for the tasks that already did.
 
         Raises:
             StoreError: if the index can't be read. A batch that can't be read is only counted.
@@ -298,9 +302,10 @@ class Sweeper:
         return takewhile(lambda _: not self._should_stop(), items)
 
     def run(self, stop: Event, *, interval: Duration = timedelta(seconds=60)) -> None:
-        """Sweep repeatedly, taking turns with other sweepers.
+        """Sweep once per `interval`, taking turns with other sweepers.
 
-        Once `stop` is set, it ends no more tasks, calls the remaining hooks, and returns.
+        When you set the event `stop`, the sweeper gives no more tasks a final status, calls the
+        remaining hooks, and returns.
         """
         self._should_stop = stop.is_set
         interval = seconds(interval, what="interval")

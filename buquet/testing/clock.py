@@ -16,7 +16,9 @@ raises `TimeoutError`, so that the test does not hang."""
 
 
 class FakeClock:
-    """A `Clock` that a test moves with `advance`, which wakes the threads whose wait is over.
+    """A clock that your test controls.
+
+    Call `advance` to move the time forward, which wakes any threads whose wait is over.
 
     Args:
         start: the time that the clock shows at first.
@@ -26,7 +28,8 @@ class FakeClock:
     """
 
     is_fake = True
-    """Tells workers that a jump of this clock is no outage, so they recover dead peers at once."""
+    """Tells workers that a jump of this clock is no outage, so they recover dead peers
+    immediately."""
 
     def __init__(
         self,
@@ -50,7 +53,7 @@ class FakeClock:
         return self._seconds
 
     def advance(self, span: float | timedelta = 0, **more: float) -> None:
-        """Move the clock forward: by seconds, a `timedelta`, or the keywords of one."""
+        """Move the clock forward by seconds, by a `timedelta`, or by keywords such as `hours=1`."""
         seconds = span.total_seconds() if isinstance(span, timedelta) else span
         with self._moved:
             self._seconds += seconds + timedelta(**more).total_seconds()
@@ -60,7 +63,7 @@ class FakeClock:
         """Block until at least `count` threads are waiting on this clock.
 
         Args:
-            count: how many threads.
+            count: the number of threads to wait for.
             within: how long to wait, in real seconds.
 
         Raises:

@@ -17,7 +17,7 @@ T = TypeVar("T")
 
 
 class Crash(BaseException):
-    """Simulates the death of the process, so no `except Exception` catches it."""
+    """Simulates the death of the process. `except Exception` doesn't catch it."""
 
 
 @frozen
@@ -40,11 +40,11 @@ class Fault:
 
 
 class FaultyStore(Store):
-    """Wraps a store, with faults at the calls that a test chooses.
+    """Wraps a store so that your test can make chosen calls fail.
 
-    A commit is done in its steps, so that each is a call. Calls are numbered from 1; asking for the
-    time, `flush`, `close` and requests for the doorbell, which depend on timing, are not calls.
-    After a crash every call crashes: the process is dead.
+    Calls are numbered from 1, and each step of a commit counts as a separate call. Reading the
+    time, `flush`, `close` and doorbell requests depend on timing, so they aren't counted. After a
+    simulated crash, every further call raises `Crash` too, as if the process were dead.
 
     Example:
         >>> from buquet.store import MemoryStore

@@ -25,6 +25,6 @@ def buquet_clock() -> FakeClock:
 
 @pytest.fixture
 def buquet_queue(buquet_clock: FakeClock) -> Iterator[Queue]:
-    """An empty queue in memory, for one test. A Django or Flask site submits to it."""
+    """An empty in-memory queue for one test. Your Django or Flask app submits its tasks to it."""
     with connect("memory:", clock=buquet_clock) as queue, sandboxed_test(queue):
         yield queue

@@ -25,16 +25,16 @@ class DjangoTask(Protocol):
 def assert_submitted(
     queue: Queue, task_type: str | TaskFunction[..., Any] | DjangoTask, input: Any = ANY_INPUT
 ) -> Task:
-    """Assert that a task was submitted, whatever its status. Return the latest one.
+    """Assert that a task was submitted, regardless of its status, and return the latest match.
 
     Args:
         queue: the queue to search.
-        task_type: its type or name, or the function that was submitted.
-        input: its input. If it is an object, some of its members are enough. For a function
-            of `django.tasks`, these are the arguments by name.
+        task_type: the task's type or name, or the function that was submitted.
+        input: the expected input. If the input is a dict, you can pass only the keys that you want
+            to check. For a `django.tasks` function, pass the arguments by name.
 
     Raises:
-        AssertionError: if there is none. It lists the tasks that were submitted.
+        AssertionError: if no task matches. The message lists the tasks that were submitted.
     """
     named = task_type.task_type if isinstance(task_type, TaskFunction) else task_type
     wanted = named if isinstance(named, str) else named.module_path

@@ -69,30 +69,30 @@ a worker that they started there would have children of its own, without end."""
 
 
 class Worker(HookDecorators):
-    """Runs the tasks of a queue on threads of this process.
+    """Runs a queue's tasks on threads in this process.
 
-    A task may run more than once: when a worker dies, or can't reach the store for longer than
-    its lease, another takes over (at least once).
+    Tasks run at least once, so a task may run more than once. If a worker dies, or can't reach the
+    store for longer than its lease, another worker takes over its tasks.
 
     Args:
-        queue: the queue.
-        registries: registries of task functions, for it to run.
-        queue_names: serve only the functions with these queue names; by default, all.
-        threads: how many handlers run at a time.
-        lease: how long its claims last without a heartbeat (the visibility timeout). It is renewed
-            three times per lease.
-        grace: how long running tasks may take to finish when the worker stops. Then they are
-            released, and another worker may start them at once.
+        queue: the queue to take tasks from.
+        registries: the registries whose functions the worker runs.
+        queue_names: the named queues to serve. Defaults to all of them.
+        threads: how many handlers can run at the same time.
+        lease: how long the worker keeps its tasks without sending a heartbeat (the visibility
+            timeout). The worker renews the lease three times in this period.
+        grace: how long running tasks get to finish at shutdown. After that, they are requeued, and
+            another worker may start them immediately.
         poll_min: the pause between two polls while there is work. By default, workers take turns,
             so that the whole fleet polls about twice a second.
-        poll_max: the longest pause between two polls of a fleet. Idle workers read the doorbell ten
-            times as often.
-        sweep_interval: how often it sweeps, taking turns with others. With None, it neither sweeps
-            nor expires tasks while its threads are busy.
-        prune_after: how long after their end its sweeps and bursts delete tasks, a few thousand at
-            a time; None for never.
-        check: whether to check that the store honours conditional writes: at startup, and again
-            if it refuses a write without cause.
+        poll_max: the longest time between two polls across all workers. Idle workers check the
+            doorbell, which announces new tasks, ten times as often.
+        sweep_interval: the time between sweeps, at which workers take turns. With None, the worker
+            doesn't sweep, and doesn't expire tasks while its threads are busy.
+        prune_after: how long to keep finished tasks. Sweeps and bursts delete older tasks, a few
+            thousand at a time. None keeps tasks indefinitely.
+        check: whether to check that the store honours conditional writes. The check runs at
+            startup, and again if the store refuses a write without cause.
 
     Raises:
         ConfigurationError: if a setting is out of range, or the first argument is not a queue.
@@ -131,6 +131,7 @@ class Worker(HookDecorators):
             prune_after=prune_after,
             check=check,
         )
+        """The worker's settings, such as `threads` and `lease`."""
         self._registry = HandlerRegistry()
         self._registries = registries
         for registry in registries:
@@ -156,7 +157,7 @@ class Worker(HookDecorators):
 
     @property
     def id(self) -> str:
-        """Its id: the host, the process id and a random part."""
+        """The worker's id, which consists of the host, the process id and a random part."""
         return self.settings.id
 
     def task(
@@ -164,20 +165,22 @@ class Worker(HookDecorators):
     ) -> Callable[[_Function], _Function]:
         """Register the decorated function as the handler of a task type.
 
-        It is called with the input, or with the input and a `TaskContext` if it takes two
-        arguments. It returns the output, which may be any JSON value. It may raise
-        `RetryableError`, `PermanentError` or `RescheduleError`; after any other exception, the
-        attempt is retried. To use functions with their own parameters, see `Registry`.
+        Your function receives the input as plain JSON, which isn't checked against its annotations.
+        If it takes two arguments, it also receives a `TaskContext`. It can return any JSON value as
+        the output. To declare functions with their own parameters, use a `Registry` instead.
+
+        Raise `RetryableError`, `PermanentError` or `RescheduleError` to decide what happens to the
+        task. After any other exception, the task is retried.
 
         Args:
-            task_type: the type.
-            **options: options for all its tasks; see `HandlerOptions`. The options of a submit are
+            task_type: the type of the tasks to handle.
+            **options: the `HandlerOptions` for all tasks of this type. Submit options become the
                 defaults for tasks that this process submits.
 
         Raises:
-            TypeError: if there is no such option.
-            InvalidOptions: if it is no task type, or an option is out of range.
-            ConfigurationError: if the type has a handler already, or the function takes other
+            TypeError: if you pass an unknown option.
+            InvalidOptions: if the task type is invalid, or an option is out of range.
+            ConfigurationError: if the type has a handler already, or the function takes the wrong
                 arguments.
         """
         if callable(task_type):
@@ -195,10 +198,11 @@ class Worker(HookDecorators):
         return register
 
     def on_failed(self, hook: _Function) -> _Function:
-        """Call a function with each task that has failed here for good.
+        """Register a hook that receives each task that fails permanently in this worker.
 
-        That includes the task of a lost worker that any write through this queue fails, such as a
-        sweep, even if this worker is not running. Of several workers, only one is told.
+        The hook also receives a dead worker's task when any write through this worker's queue, such
+        as a sweep, marks it as failed. That happens even if this worker isn't running. If several
+        workers share the queue, only one of them calls its hooks.
         """
         register(hook, self._task_hooks.failed, "task")
         if self._task_hooks not in self.queue.reporter.failure_hook_sets:
@@ -206,27 +210,27 @@ class Worker(HookDecorators):
         return hook
 
     def on_expired(self, hook: _Function) -> _Function:
-        """Call a function with each task that a write of this process expires."""
+        """Register a hook that receives each task that this process marks as `expired`."""
         if hook not in self.queue.hooks.expired:  # workers on one queue may share it
             self.queue.on_expired(hook)
         return hook
 
     def on_cancelled(self, hook: _Function) -> _Function:
-        """Call a function with each task that a write of this process cancels."""
+        """Register a hook that receives each task that this process marks as `cancelled`."""
         if hook not in self.queue.hooks.cancelled:  # workers on one queue may share it
             self.queue.on_cancelled(hook)
         return hook
 
     @property
     def task_types(self) -> tuple[str, ...]:
-        """The task types that it serves."""
+        """The task types that the worker serves."""
         with self._lock:
             self._register_new_declarations()
         return selected_types(self._registry.handlers, self.settings)
 
     @property
     def running(self) -> tuple[str, ...]:
-        """The ids of the tasks that it has claimed."""
+        """The ids of the tasks that the worker has claimed."""
         return tuple(claim.task.id for claim in self._run.claims.all()) if self._run else ()
 
     def _register_new_declarations(self) -> None:
@@ -272,28 +276,28 @@ class Worker(HookDecorators):
         registries no longer declare it.
 
         Raises:
-            BuquetError: as `Schedules.save` does.
+            BuquetError: for the same reasons as in `Schedules.save`.
         """
         return sync_schedules(self.queue, self.declarations(), prune=False).saved
 
     def declarations(self) -> list[OwnerAndSchedules]:
-        """Return the schedules of each of its registries."""
+        """Return the schedules that each of the worker's registries declares."""
         return [each.declaration() for each in self._registries]
 
     def start(self) -> None:
-        """Run tasks in a background thread, until `stop` is called or the program ends.
+        """Run tasks in a background thread until you call `stop` or the program exits.
 
-        It returns once the worker is running. At its end, the program waits up to `grace` for
-        running tasks, or until a second Ctrl-C. No signal handler is installed.
+        This method returns once the worker is running. When your program exits, it waits up to
+        `grace` for running tasks, or until a second Ctrl-C. No signal handler is installed.
 
-        Startup hooks run in the calling thread, and shutdown hooks in the worker's. After `stop`,
-        or after the worker has failed, the next call runs it again.
+        Startup hooks run in the calling thread, and shutdown hooks run in the worker's thread. You
+        can start the worker again after it has stopped or failed.
 
-        It does nothing if it has already started the worker in this process, in the child of an
-        isolated handler, or while `buquet worker` imports the module that calls it.
+        The call has no effect if you have already started the worker in this process, in the child
+        process of an isolated handler, or while `buquet worker` is importing the calling module.
 
         Raises:
-            BuquetError: as `run` does at its start. A later error is logged.
+            BuquetError: if the worker can't start, as in `run`. Later errors are logged.
         """
         if importing.get() or in_isolated_child.is_set():
             return
@@ -318,18 +322,20 @@ class Worker(HookDecorators):
         return run is not other_than and isinstance(run, Run) and run.is_stoppable
 
     def stop(self, *, at_once: bool = False, wait: bool = False) -> None:
-        """Claim nothing more. `run` returns when the running tasks have finished.
+        """Stop claiming tasks, so that `run` returns when the running tasks have finished.
 
-        If called before `run`, the next `run` returns at once. Between two bursts it does nothing,
-        since it was probably meant for the first, which has ended by itself.
+        You can call this from any thread. If you call it before `run`, the next `run` returns
+        immediately. A call between two bursts has no effect, because it was probably meant for the
+        burst that just ended.
 
         Args:
-            at_once: do not wait for running tasks, but release them.
-            wait: return only once the results are stored and the shutdown hooks have run. It has
-                no effect in a handler, a hook, or a signal handler that interrupts `run`, `start`
-                or a write to the queue, since the worker may be waiting for those. In any other
-                signal handler it waits, so the interrupted code must hold no lock that the worker
-                needs, such as that of a log handler. It does not wait for a `drain`.
+            at_once: requeue running tasks instead of waiting for them.
+            wait: return only once the results are stored and the shutdown hooks have run. This
+                doesn't wait for a `drain`. It has no effect in a handler, in a hook, or in a signal
+                handler that interrupts `run`, `start` or a write to the queue, because the worker
+                may be waiting for that code. In any other signal handler it does wait, so the
+                interrupted code must not hold a lock that the worker needs, such as a log handler's
+                lock.
         """
         self._stop.set()
         if isinstance(self._run, Run):
@@ -340,25 +346,25 @@ class Worker(HookDecorators):
             self._run_ends.wait()
 
     def run(self, *, burst: bool = False, max_time: Duration | None = None) -> RunReport:
-        """Run tasks until `stop` is called, or SIGTERM or SIGINT comes (on the main thread).
+        """Run tasks until you call `stop` or, on the main thread, until SIGTERM or SIGINT.
 
-        If the store is unavailable at the start, it waits for about half a minute.
+        If the store is unavailable at startup, the worker waits for it for about half a minute.
 
         Args:
-            burst: return when nothing is due and all tasks that were started have ended. It waits
-                for tasks that a limit holds back, unless the next start under their rate is over a
-                minute away. It does not wait for tasks that are due later.
+            burst: return when no task is due and all started tasks have finished. A burst doesn't
+                wait for tasks that are due later. It does wait for tasks that a limit holds back,
+                unless their rate doesn't allow another start for over a minute.
             max_time: stop after this long, as if `stop` were called then.
 
         Returns:
             A report of what was done, and of when the next burst is due.
 
         Raises:
-            ConfigurationError: if there are no handlers, if it is running already, if a child
-                process can't import an isolated handler, if `buquet worker` is importing the
+            ConfigurationError: if there are no handlers, if the worker is already running, if a
+                child process can't import an isolated handler, if `buquet worker` is importing the
                 module that calls it, or if gevent or uWSGI would block its threads. Also if
                 `max_time` is not a positive duration.
-            StoreUnsuitable: if the store lacks a feature, by its name.
+            StoreUnsuitable: if the store lacks a feature. The exception names the feature.
             StoreError: if the store can't be used at the start, or, with `burst`, at any time.
         """
         if in_isolated_child.is_set() and not hosts.is_main_thread(threading.current_thread()):
@@ -412,23 +418,24 @@ class Worker(HookDecorators):
                 self._stop.clear()
 
     def drain(self, *, retries: bool = False, raise_errors: bool = False) -> RunReport:
-        """Run everything that is due in the calling thread, then return. For tests and scripts.
+        """Run all due tasks in the calling thread, and then return. Use this in tests and scripts.
 
-        Tasks run one at a time: by priority, then due time, then order of submit. They don't see
+        Tasks run one at a time, ordered by priority, then due time, then submission. They don't see
         the caller's context variables.
 
-        Without `retries`, it does not wait for tasks that are due later. It waits for a shared rate
-        if the next start is within a second. Other tasks that a limit holds back stay pending.
+        Unless you pass `retries`, a drain doesn't wait for tasks that are due later. It waits for a
+        shared rate limit if the next start is within a second. Other tasks that a limit holds back
+        stay pending.
 
-        It enforces no timeouts, and runs handlers with `isolate=True` in the calling thread too.
-        It sends heartbeats only between tasks, so another worker may rerun one that takes over
-        half the lease.
+        A drain doesn't enforce timeouts, and runs even handlers with `isolate=True` in the calling
+        thread. It sends heartbeats only between tasks, so if a task takes more than half the lease,
+        another worker may run it again.
 
         Args:
             retries: wait for tasks that are retried or rescheduled meanwhile. With a
                 `buquet.testing.FakeClock`, that takes no time.
-            raise_errors: finally, raise the first exception of a handler. With `retries`, only if
-                its task has failed for good.
+            raise_errors: when the drain ends, raise the first exception that a handler raised. With
+                `retries`, an exception counts only if its task failed permanently.
 
         Returns:
             A report of what was done, with the number of tasks that are due later.

@@ -37,7 +37,7 @@ TASKS_PER_CHUNK = 250
 """How many tasks one call of `Queue.change_many` changes. Ctrl-C acts between these calls."""
 
 
-DryRun = Annotated[bool, flag("--dry-run", "Change nothing, and show what would be done.")]
+DryRun = Annotated[bool, flag("--dry-run", "Show what would happen, without changing anything.")]
 
 
 def _parse_reason(text: str) -> str:
@@ -65,12 +65,12 @@ def cancel(
     selector: Selector,
     dry_run: DryRun = False,
     reason: Annotated[
-        str, option("TEXT", "The reason, for the history.", parser=_parse_reason)
+        str, option("TEXT", "The reason to record in each task's history.", parser=_parse_reason)
     ] = "",
 ) -> None:
-    """Cancel pending tasks, and ask running ones to stop.
+    """Cancel pending tasks, and ask running tasks to stop.
 
-    The handler decides whether a running task stops.
+    A running task stops only if its handler honours the request.
 
     Example: buquet cancel --type 'shop.*' --dry-run
     """
@@ -90,7 +90,7 @@ def cancel(
 
 
 def expire(session: Session, *, task_ids: TaskIds) -> None:
-    """Expire pending tasks now, whatever their deadlines.
+    """Expire pending tasks now, regardless of their deadlines.
 
     Example: buquet expire 8f3a
     """
@@ -107,13 +107,14 @@ def replay(
     ] = None,
     expires_at: ExpiresAt = None,
     dependents: Annotated[
-        bool, flag("--dependents", "Also replay what was cancelled because of them.")
+        bool,
+        flag("--dependents", "Also replay the dependent tasks that were cancelled as a result."),
     ] = False,
 ) -> None:
     """Make failed or cancelled tasks pending again.
 
-    They keep their ids. If a task's deadline has passed, pass a new one. An expired task can't be
-    replayed: resubmit it.
+    The tasks keep their ids. If a task's deadline has passed, set a new deadline. You can't replay
+    an expired task, so use resubmit instead.
 
     Example: buquet replay --status failed --since 2h
     """
@@ -122,9 +123,9 @@ def replay(
 
 
 def archive(session: Session, *, selector: Selector, dry_run: DryRun = False) -> None:
-    """Archive tasks that have ended.
+    """Archive finished tasks.
 
-    They are removed from the failed, cancelled and expired lists.
+    This removes them from the lists of failed, cancelled and expired tasks.
 
     Example: buquet archive --until 7d
     """
@@ -139,15 +140,15 @@ def resubmit(
     timing: TimingOptions,
     priority: Annotated[
         int | None,
-        number(-100, 100, "From -100 to 100; higher runs first.  [default: that of the old task]"),
+        number(-100, 100, "From -100 to 100; higher runs first.  [default: the original's]"),
     ] = None,
     depends_on: DependsOn = None,
 ) -> None:
-    """Submit copies of tasks that have ended.
+    """Submit copies of finished tasks.
 
-    A copy has the type, input and options of the old task, but not its deadline or schedule. Given
-    ids, it prints the new ones. Tasks selected by filters are counted, and archived once they have
-    a copy.
+    A copy has the original's type, input and options, but not its deadline or schedule. If you pass
+    ids, the command prints the ids of the copies. If you use filters, it prints a count, and
+    archives each original once its copy is stored.
 
     Example: buquet resubmit --status expired --ttl 1h
     """

@@ -31,15 +31,17 @@ def copy(
     session: Session,
     *,
     source: Annotated[str, typer.Argument(metavar="SOURCE", help="The URL of the queue to read.")],
-    target: Annotated[str, typer.Argument(metavar="TARGET", help="The URL of the copy.")],
+    target: Annotated[
+        str, typer.Argument(metavar="TARGET", help="The URL of the queue to write to.")
+    ],
     dry_run: Annotated[
-        bool, flag("--dry-run", "Write nothing, and show the objects, bytes and price.")
+        bool, flag("--dry-run", "Show the objects, bytes and cost, without copying anything.")
     ] = False,
 ) -> None:
     """Copy a queue, to move it, back it up or restore it.
 
-    The source may be in use. A second copy brings only the changes, and never undoes the target's
-    own. The exit code is 1 if anything could not be copied.
+    The source can stay in use. If you copy again, only the changes are transferred, and changes
+    made in the target are never undone. The exit code is 1 if anything could not be copied.
 
     Example: buquet copy sqlite:///queue.db s3://my-bucket/prefix
     """

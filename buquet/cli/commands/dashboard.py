@@ -76,15 +76,19 @@ def dashboard(
         ),
     ] = None,
     host: Annotated[
-        str, option("ADDRESS", "Where to listen; 0.0.0.0 for other machines.")
+        str, option("ADDRESS", "The address to listen on. Use 0.0.0.0 to allow other machines.")
     ] = "127.0.0.1",
-    port: Annotated[int, number(0, 65535, "The port; 0 for any free one.")] = 8765,
-    read_only: Annotated[bool, flag("--read-only", "Allow no changes.")] = False,
+    port: Annotated[
+        int, number(0, 65535, "The port to listen on. Use 0 for any free port.")
+    ] = 8765,
+    read_only: Annotated[
+        bool, flag("--read-only", "Don't allow changes from the dashboard.")
+    ] = False,
 ) -> None:
     """Show a queue in the browser, until Ctrl-C.
 
-    It prints a link with a token, which is required to see anything. Set BUQUET_DASHBOARD_TOKEN to
-    choose the token.
+    The command prints a link with a token, which you need to open any page. Set
+    BUQUET_DASHBOARD_TOKEN to choose the token.
 
     Example: buquet dashboard --read-only
     """

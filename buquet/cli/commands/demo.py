@@ -156,7 +156,7 @@ class _DemoState:
 
 
 def demo(session: Session) -> None:
-    """Show buquet at work, in a few seconds and without a server.
+    """Run a demo that takes a few seconds and needs no server.
 
     Example: buquet demo
     """

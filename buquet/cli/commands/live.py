@@ -130,8 +130,8 @@ class ChangeFeed:
 def tail(session: Session, *, selector: Selector) -> None:
     """Show task changes as they happen, until Ctrl-C.
 
-    With --json, each line is a JSON object. --since starts with earlier changes, and --limit exits
-    after that many.
+    With --json, each line is a JSON object. Use --since to include earlier changes, and --limit to
+    exit after a number of changes.
 
     Example: buquet tail --status failed
     """
@@ -183,10 +183,10 @@ _ENDED_STATUSES_IN_TOP = ("completed", "failed", "expired")
 
 
 def top(session: Session, *, queue_name: QueueNames = None) -> None:
-    """Show a queue live: waiting, running and ended tasks.
+    """Show a live view of waiting, running and finished tasks.
 
-    q or Ctrl-C exits. In a pipe, with --json, and on a terminal that can't move its cursor, it
-    prints the state once.
+    Press q or Ctrl-C to exit. In a pipe, with --json, or on a terminal that can't move its cursor,
+    the command prints the current state once.
 
     Example: buquet top
     """

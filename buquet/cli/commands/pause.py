@@ -44,7 +44,7 @@ def pause(
     queue_name: QueueNames = None,
     duration: Annotated[
         timedelta | None,
-        options.duration("End the pause after this long. It never shortens one that is there."),
+        options.duration("End the pause after this long. An existing pause is never shortened."),
     ] = None,
 ) -> None:
     """Keep workers from starting tasks. Running tasks continue, and deadlines still apply.

@@ -38,12 +38,12 @@ def prune(
     ] = None,
     queue_name: QueueNames = None,
     dry_run: Annotated[
-        bool, flag("--dry-run", "Delete nothing, and show what would be deleted.")
+        bool, flag("--dry-run", "Show what would be deleted, without deleting it.")
     ] = False,
 ) -> None:
-    """Delete tasks that ended long ago.
+    """Delete old finished tasks.
 
-    A batch is deleted once all its tasks are old enough.
+    Tasks are stored in batches, and a batch is deleted once all its tasks are old enough.
 
     Example: buquet prune --older-than 30d
     """
@@ -73,7 +73,7 @@ def prune(
 def compact(session: Session) -> None:
     """Shrink a SQLite file that is not in use.
 
-    It also converts a file of version 0.2 or earlier to the smaller layout.
+    This also converts a file created by version 0.2 or earlier to the smaller layout.
 
     Example: buquet compact --url sqlite:///queue.db
     """

@@ -29,7 +29,7 @@ LONG_READ_REQUESTS = 1000
 
 
 def report(session: Session, *, selector: Selector) -> None:
-    """Sum up tasks by type: outcomes, times, deadlines and errors.
+    """Summarize outcomes, times, deadlines and errors by type.
 
     Example: buquet report --since 7d
     """

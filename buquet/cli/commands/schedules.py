@@ -99,11 +99,16 @@ def add(  # noqa: PLR0913 -- each is an option of the command
         typer.Option(
             parser=_parse_ttl,
             metavar="DURATION|next",
-            help="The deadline of each run, counted from when it is due; next: until the next run.",
+            help="The deadline of each run, counted from when it is due. "
+            "Use next to expire it when the next run is due.",
         ),
     ] = None,
-    starts_at: Annotated[datetime | None, options.time("The first time it may run.")] = None,
-    ends_at: Annotated[datetime | None, options.time("It runs only before this time.")] = None,
+    starts_at: Annotated[
+        datetime | None, options.time("The earliest time at which the schedule may run.")
+    ] = None,
+    ends_at: Annotated[
+        datetime | None, options.time("The schedule runs only before this time.")
+    ] = None,
     catch_up: Annotated[
         CatchUp,
         options.choice(
@@ -180,9 +185,9 @@ def sync(
         bool, options.flag("--prune", "Delete schedules that are no longer declared.")
     ] = False,
 ) -> None:
-    """Save the schedules in the configuration file and in code.
+    """Save the schedules from your configuration file and code.
 
-    A worker also saves those in its code when it starts.
+    A worker also saves the schedules declared in its code when it starts.
 
     Example: buquet schedule sync app.tasks:worker
     """

@@ -39,7 +39,9 @@ def submit(  # noqa: PLR0913 -- a parameter for each flag
     execution: options.ExecutionOptions,
     unique: Annotated[
         str | None,
-        options.option("KEY", "Submit nothing if a task of this type with this key is unfinished."),
+        options.option(
+            "KEY", "Skip the submit if an unfinished task has the same type and this key."
+        ),
     ] = None,
     depends_on: options.DependsOn = None,
     on_dependency_failure: Annotated[
@@ -49,7 +51,8 @@ def submit(  # noqa: PLR0913 -- a parameter for each flag
         str | None, options.option("completed|ended", "When to delete the input from the store.")
     ] = None,
     header: Annotated[
-        list[str] | None, options.option("NAME=VALUE", "A header of the task. Repeatable.")
+        list[str] | None,
+        options.option("NAME=VALUE", "A header to store with the task. Repeatable."),
     ] = None,
 ) -> None:
     """Submit a task and print its id.
@@ -95,8 +98,8 @@ def submit_many(
 ) -> None:
     """Submit a task for each line of a file, and print the ids.
 
-    Each line is a JSON object with a type and, optionally, an input and the options of submit. A
-    line with a key can safely be submitted again.
+    Each line is a JSON object with a type and, optionally, an input and the options of submit. If a
+    line has a "key" field, you can safely submit it again.
 
     Example: buquet submit-many jobs.jsonl
     """

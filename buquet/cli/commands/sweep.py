@@ -30,7 +30,7 @@ WorkerForHooksArgument = Annotated[
     str | None,
     typer.Argument(
         metavar="[MODULE:ATTR]",
-        help="Use the queue of this Worker, and call its hooks. It runs no tasks.",
+        help="Use this Worker's queue and call its hooks, without running tasks.",
     ),
 ]
 
@@ -43,7 +43,9 @@ def sweep(
         bool, flag("--full", "Read every batch in the queue, and repair the index.")
     ] = False,
 ) -> None:
-    """Expire late tasks and recover those of dead workers, once. For cron.
+    """Expire overdue tasks and recover dead workers' tasks.
+
+    This command sweeps once and exits, so you can run it from cron.
 
     Example: buquet sweep app.tasks:worker
     """
@@ -75,7 +77,8 @@ def sweeper(
 ) -> None:
     """Sweep repeatedly, until SIGTERM or Ctrl-C.
 
-    Workers sweep by themselves. Use this for a queue that has no worker for a while.
+    A sweep expires overdue tasks and recovers dead workers' tasks. Workers sweep automatically, so
+    use this command if your queue has no worker for a while.
 
     Example: buquet sweeper --interval 5m
     """

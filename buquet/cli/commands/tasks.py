@@ -163,7 +163,7 @@ def _with_current_lease_expiry(queue: Queue, task: Task) -> Task:
 
 
 def history(session: Session, *, task_id: TaskId) -> None:
-    """Show the first change to a task, and the last fifty.
+    """Show a task's first change and its last fifty changes.
 
     Example: buquet history 8f3a
     """
@@ -183,9 +183,9 @@ def wait(
         timedelta | None, duration("Maximum time to wait.  [default: forever]")
     ] = None,
 ) -> None:
-    """Wait until tasks have ended, and print the result of each.
+    """Wait for tasks to finish, and print their results.
 
-    The exit code is 0 if all have completed.
+    The exit code is 0 if all the tasks completed.
 
     Example: buquet wait 8f3a --timeout 5m
     """

@@ -38,19 +38,21 @@ class WorkerOptions:
     target: options.WorkerPathArgument = None
     threads: Annotated[
         int | None,
-        number(1, 1000, f"How many tasks run at a time.{_default_suffix(DEFAULT_THREADS)}"),
+        number(1, 1000, f"How many tasks run at the same time.{_default_suffix(DEFAULT_THREADS)}"),
     ] = None
     processes: Annotated[
-        int | None, number(1, MAX_PROCESSES, "Run N processes, and replace those that die.")
+        int | None, number(1, MAX_PROCESSES, "Run N processes, and restart any process that dies.")
     ] = None
     grace: Annotated[
         timedelta | None,
-        duration(f"Time for running tasks to finish.{_default_suffix(DEFAULT_GRACE)}"),
+        duration(
+            f"How long running tasks get to finish at shutdown.{_default_suffix(DEFAULT_GRACE)}"
+        ),
     ] = None
     lease: Annotated[
         timedelta | None,
         duration(
-            "How long the worker may be silent before others take over."
+            "Time without a heartbeat before other workers take over its tasks."
             f"{_default_suffix(DEFAULT_LEASE)}"
         ),
     ] = None
@@ -60,34 +62,35 @@ class WorkerOptions:
     poll_max: Annotated[
         timedelta | None,
         duration(
-            f"Longest wait for a new task; longer is cheaper.{_default_suffix(DEFAULT_POLL_MAX)}"
+            f"Longest time between polls. Longer is cheaper.{_default_suffix(DEFAULT_POLL_MAX)}"
         ),
     ] = None
     prune_after: Annotated[
         timedelta | None,
-        duration("Delete tasks that ended this long ago, at least a day.  [default: never]"),
+        duration("Delete tasks that finished this long ago (at least a day).  [default: never]"),
     ] = None
     types: Annotated[
         list[str] | None, option("TYPE,...", "Serve only these types, or patterns: 'shop.*'.")
     ] = None
     queue_name: Annotated[
-        list[str] | None, option("NAME,...", "Serve only the functions of these queues.")
+        list[str] | None, option("NAME,...", "Serve only these named queues.")
     ] = None
     burst: Annotated[bool, flag("--burst", "Exit when no more tasks are due.")] = False
     max_tasks: Annotated[
         int | None, number(1, 10**9, "Exit after about N tasks.  [default: never]")
     ] = None
     max_time: Annotated[
-        timedelta | None, duration("Stop after this long, plus the grace.  [default: never]")
+        timedelta | None, duration("Stop after this long, plus the grace period.  [default: never]")
     ] = None
     no_check: Annotated[
-        bool, flag("--no-check", "Do not test the store's conditional writes first.")
+        bool, flag("--no-check", "Skip the startup check of the store's conditional writes.")
     ] = False
     reload: Annotated[
-        bool, flag("--reload", "Restart when the source changes. For development.")
+        bool, flag("--reload", "Restart when your code changes. Use this in development.")
     ] = False
     health_file: Annotated[
-        Path | None, option("PATH", "Touch this file after each look for tasks.", parser=Path)
+        Path | None,
+        option("PATH", "Touch this file each time the worker checks for tasks.", parser=Path),
     ] = None
     metrics_port: options.MetricsPort = None
     metrics_host: options.MetricsHost = LOOPBACK
@@ -149,8 +152,8 @@ class WorkerOptions:
 def worker(session: Session, *, given: WorkerOptions) -> None:
     """Run tasks until SIGTERM or Ctrl-C.
 
-    The defaults apply unless the Worker in the code says otherwise. --url sets BUQUET_URL for the
-    module, where connect() without arguments reads it.
+    The defaults below apply unless you set other values on the Worker in your code. --url sets
+    BUQUET_URL for your module, so it takes effect if you call connect() without arguments.
 
     Example: buquet worker app.tasks:worker --threads 8
     """

@@ -40,10 +40,10 @@ class ChangeReport:
     """The result of an operation on many tasks."""
 
     changed: tuple[Task, ...] = ()
-    """The changed tasks, or the new ones of `resubmit_many`, in the order in which their ids were
-    given."""
+    """The changed tasks, in the order of the ids that you passed. After a resubmit, these are the
+    new copies."""
     errors: Mapping[str, BuquetError] = field(factory=dict)
-    """Why each remaining task was not changed, by id."""
+    """The error for each task that could not be changed, by task id."""
 
     @classmethod
     def of(cls, ids: Sequence[str], results: TaskOrErrorById) -> ChangeReport:
@@ -58,19 +58,19 @@ class ChangeReport:
 @public
 @frozen(kw_only=True)
 class CancelReport:
-    """The outcome of `cancel_many`, as task ids."""
+    """The result of `Queue.cancel_many`, with task ids grouped by what happened."""
 
     cancelled: tuple[str, ...] = ()
     """The ids of the tasks that this call cancelled, or that were already cancelled."""
     requested: tuple[str, ...] = ()
     """The ids of running tasks, whose handlers were asked to stop."""
     ended: tuple[str, ...] = ()
-    """The ids of the tasks that had already ended without being cancelled. They were not
+    """The ids of the tasks that had already finished without being cancelled. They were not
     changed."""
     not_found: tuple[str, ...] = ()
-    """Ids that no task has."""
+    """The ids that don't belong to any task."""
     errors: Mapping[str, str] = field(factory=dict)
-    """Why batches could not be read or changed, by batch id."""
+    """The error for each batch that could not be read or changed, by batch id."""
 
     @classmethod
     def of(cls, results: TaskOrErrorById) -> CancelReport:

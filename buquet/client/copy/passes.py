@@ -38,21 +38,28 @@ WRITE_TIME_TOLERANCE = timedelta(seconds=5)
 @public
 @define(kw_only=True)
 class CopyReport:
-    """The result of a copy, or of its dry run. Its lists have keys of objects, and pauses."""
+    """The result of `Queue.copy_to`, or of a dry run.
+
+    The lists contain the keys of objects in the store, and the names of pauses.
+    """
 
     objects: int = 0
     """How many objects were written. A dependency that two threads write counts twice."""
     bytes: int = 0
+    """How many bytes were written."""
     behind: int = 0
-    """How many objects the source has changed during the copy. The next copy brings them."""
+    """How many objects changed in the source during the copy. Copy again to transfer them."""
     newer: list[str] = field(factory=list)
-    """The target has changed or added these, or the source has pruned them. They stay."""
+    """Objects that were changed or added in the target, or pruned from the source. The target keeps
+    them."""
     deleted: list[str] = field(factory=list)
-    """The source no longer has these pauses and schedules, so the copy has deleted them."""
+    """Pauses and schedules that were deleted from the target because the source no longer has
+    them."""
     conflicts: list[str] = field(factory=list)
-    """Both sides have changed these. The target keeps its version, and lacks the source's."""
+    """Objects that changed in both queues. The target keeps its own version, so it is missing the
+    source's changes."""
     errors: list[str] = field(factory=list)
-    """These could not be read or written. The log has the details."""
+    """Objects that could not be read or written. See the log for details."""
 
 
 def copy_queue(

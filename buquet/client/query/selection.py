@@ -31,6 +31,7 @@ _UNKNOWN_QUEUE_ADVICE = (
 
 
 StatusName = TaskStatus | str
+"""A `TaskStatus`, or its value as a string, such as `"failed"`."""
 
 _STRING_OR_SPACE = re.compile(r'("(?:\\.|[^"\\])*"?)|\s+')
 
@@ -91,41 +92,47 @@ class QueueFilter:
 
 
 class MoreFilters(TypedDict, total=False):
-    """Filters other than status and type."""
+    """All `Filters` except `status`, `task_type` and `limit`."""
 
     queue_name: str | Iterable[str] | None
-    """Only tasks of this named queue, or of one of these. A task type's queue is looked up in live
-    workers' records and in this process's handlers."""
+    """Selects tasks in one or more named queues. To find out which queue a task type belongs to,
+    buquet looks at the records of live workers and at the handlers in this process."""
     since: datetime | None
-    """Only tasks that last changed at this time or later."""
+    """Selects tasks that last changed at this time or later."""
     until: datetime | None
-    """Only tasks that last changed before this time."""
+    """Selects tasks that last changed before this time."""
     worker: str | None
-    """Only tasks last run by a worker whose id is this, or starts with this."""
+    """Selects tasks that last ran on a worker whose id equals or starts with this string."""
     error: str | None
-    """Only tasks whose last error contains this text, ignoring case."""
+    """Selects tasks whose last error contains this text, ignoring case."""
     input: str | Mapping[str, Any] | None
-    """Only tasks whose input, as JSON, contains this text, ignoring case. With a dict, only tasks
-    that were submitted with exactly these values for these arguments."""
+    """A string selects tasks whose JSON input contains it, ignoring case. A dict, such as
+    `{"order": 1234}`, selects tasks that were submitted with exactly these values for these
+    arguments. Arguments that were left to their defaults don't match."""
     with_headers: Mapping[str, str] | None
-    """Only tasks that have all these headers, with exactly these values."""
+    """Selects tasks that have all these headers, with exactly these values."""
     retrying: bool | None
-    """True for only the tasks that are pending after a failed attempt, False for the others."""
+    """True selects tasks that are pending after a failed attempt. False selects all other tasks."""
     waiting: bool | None
-    """True for only the tasks that wait for dependencies, False for the others."""
+    """True selects tasks that are waiting for dependencies. False selects all other tasks."""
     due_after: datetime | None
-    """Only tasks that are due after this time."""
+    """Selects tasks that are due after this time."""
 
 
 class Filters(MoreFilters, total=False):
-    """Filters for tasks. A task must match all that are given."""
+    """Keyword arguments that select tasks. A task must match every filter that you pass.
+
+    Use them with `Queue.list`, or instead of ids with `Queue.cancel_many`, `Queue.replay_many`,
+    `Queue.resubmit_many` and `Queue.archive_many`.
+    """
 
     status: StatusName | Iterable[StatusName] | None
-    """One status, or several."""
+    """Selects tasks that have this status, or any of several statuses."""
     task_type: str | None
-    """A type, the name of a Django function, or a pattern such as `shop.*`."""
+    """Selects tasks by their type, the name of their Django function, or a pattern such as
+    `shop.*`."""
     limit: int | None
-    """How many tasks at most."""
+    """The maximum number of tasks to select."""
 
 
 @frozen(kw_only=True)

@@ -31,41 +31,46 @@ from buquet.pickles import public
 @public
 @frozen
 class Stats:
-    """How many tasks there are, by status and type."""
+    """Task counts by status and type, as returned by `Queue.stats`."""
 
     unfinished: dict[str, Backlog]
     """Ready, scheduled and running tasks, by task type."""
     running: int
-    """Running tasks of all types; in an estimate, as live workers last reported them."""
+    """The total number of running tasks. If `is_estimate` is true, this is what the live workers
+    last reported."""
     workers: int
-    """Workers that have sent a heartbeat within their lease."""
+    """The number of live workers, which have sent a heartbeat within their lease."""
     ended: dict[TaskStatus, dict[str, int]]
     """Failed, cancelled and expired tasks of the last day, by status and type."""
     paused: Collection[str] = ()
-    """Paused task types; `*` stands for all, and `queue mail` for a named queue."""
+    """The paused task types. `*` means that everything is paused, and `queue mail` means the named
+    queue "mail"."""
     is_estimate: bool = False
-    """Whether there were too many batches to read, so that only the index was counted. In a batch
-    that is being worked on, tasks that have just started or ended may still count as ready."""
+    """Whether the counts are estimates. A large queue on S3 has too many batches to read, so buquet
+    counts only its index. Tasks that have just started or finished may then still count as ready
+    while a worker is busy with their batch."""
     by_name: tuple[Counts, ...] = ()
-    """The counts for each `Task.name`, which tells the functions of a Django queue apart."""
+    """The counts for each `Task.name`. Use this to count each Django function separately."""
     unserved: tuple[str, ...] = ()
     """The types of pending tasks for which no live worker has a handler."""
     limits: tuple[LimitUse, ...] = ()
-    """The shared limits that are held or needed: the twenty with the most ready tasks."""
+    """The shared limits that tasks hold or need. Only the twenty limits with the most ready tasks
+    are listed."""
     other_limits: int = 0
-    """How many more limits are in use."""
+    """How many limits are in use but not listed in `limits`."""
     sampled: Collection[TaskStatus] = ()
     """The final statuses whose counts were estimated from a sample, to save requests."""
     cut: Collection[TaskStatus] = ()
     """The statuses whose counts are only lower bounds, because counting stopped early to save
     requests."""
     queue_by_type: Mapping[str, str] = field(factory=dict, repr=False)
-    """The queue names of the types that live workers or this process know."""
+    """The named queue of each task type that is known to live workers or to this process."""
     paused_until: Mapping[str, datetime] = field(factory=dict, repr=False)
-    """When each member of `paused` ends by itself. Those that last until `resume` are absent."""
+    """When each pause in `paused` ends. Pauses without a duration, which last until `Queue.resume`,
+    are left out."""
 
     def queue_of(self, task_type: str) -> str | None:
-        """Return the queue name of a type; None if it is not known."""
+        """Return the named queue of a task type, or None if it is unknown."""
         return queue_of(task_type, self.queue_by_type)
 
     def is_paused(self, counts: Counts) -> bool:
@@ -74,7 +79,7 @@ class Stats:
         return bool({*covering} - {ALL_TASK_TYPES})
 
     def pause_end(self, counts: Counts) -> datetime | None:
-        """Return when the pauses of the tasks in `counts` end; None if one waits for `resume`."""
+        """Return when the tasks in `counts` resume, or None if a pause has no end time."""
         covering = pauses_that_apply(self.paused, counts.task_type, counts.name, self.queue_by_type)
         if not self.paused_until.keys() >= set(covering):
             return None
@@ -121,15 +126,17 @@ class Counts:
     """The task counts for one task type and name."""
 
     task_type: str
+    """The type of the counted tasks."""
     name: str
-    """The function of a Django task, otherwise the declared type."""
+    """The path of the Django function, or the declared type for other tasks."""
     unfinished: Backlog
+    """The counts of unfinished tasks."""
     ended: Counter[TaskStatus] = field(factory=Counter)
     """Failed, cancelled and expired tasks of the last day."""
 
     @property
     def declared_type(self) -> str:
-        """The type without the queue that the calls chose."""
+        """The task type as you declared it, without any queue name that the calls chose."""
         return self.name if self.name == without_queue(self.task_type) else self.task_type
 
 
@@ -139,14 +146,18 @@ class LimitUse:
     """The current use of a shared limit, for one value of its `per` option."""
 
     key: str
+    """Identifies the limit together with its value of `per`."""
     name: str
-    """The limit's name. It is empty until a worker has first used the limit for this value of
-    `per`, and so are `value`, `concurrency` and `rate`."""
+    """The limit's name. Until a worker first uses the limit for this value of `per`, the fields
+    `name`, `value`, `concurrency` and `rate` are empty."""
     value: str
+    """The value of `per`, such as a customer's id."""
     concurrency: int | None
+    """How many tasks the limit allows at the same time."""
     rate: str | None
+    """The rate that the limit allows, such as `10/s`."""
     holders: dict[str, int]
-    """How many slots each worker holds, by its id."""
+    """How many slots each worker holds, by worker id."""
     ready: int
     """How many due tasks need the limit."""
     task_name: str = ""

@@ -26,7 +26,10 @@ from buquet.dashboard.wsgi import REFRESH_SCRIPT, STATIC_FILES
 
 @admin.register(Task)
 class TaskAdmin(admin.ModelAdmin):  # type: ignore[misc]  # Django has no types
-    """Users with the view permission see all pages. The change permission adds the buttons."""
+    """Shows the dashboard in Django's admin.
+
+    Users with the view permission can see all pages. The change permission adds the buttons.
+    """
 
     def has_add_permission(self, request: HttpRequest) -> bool:  # noqa: ARG002 -- as Django calls it
         """Tasks can't be submitted from the admin."""

@@ -22,15 +22,16 @@ from buquet.handlers import resolve
 
 
 class BuquetBackend(QueueConfig, compat.BaseTaskBackend):  # type: ignore[misc]
-    """Keeps the tasks of `django.tasks` in a queue of buquet.
+    """A backend for `django.tasks` that stores tasks in a buquet queue.
 
-    `OPTIONS` takes the options of `connect`, such as `url`, and the defaults that a `Registry`
-    takes, such as `max_retries`, `ttl` or `retry_on`. Of these, `queue_name` and `other_queues`
-    apply only to `@tasks.task`, which uses the backend `default`. A `@task` with `priority=0`
-    takes the default priority.
+    In `OPTIONS`, you can set the arguments of `buquet.connect`, such as `url`, and any default that
+    a `buquet.Registry` takes, such as `max_retries`, `ttl` or `retry_on`. The defaults `queue_name`
+    and `other_queues` apply only to `@tasks.task`, which uses the `default` backend. A `@task` with
+    `priority=0` gets the default priority.
 
-    Several backends can share a store and a worker. Passing another `backend` to `using` changes
-    the defaults of the submit, such as `ttl`, but not those of the handler, such as `retry_on`.
+    Several backends can share a store and a worker. If you pass another `backend` to `using`, the
+    task gets that backend's submit defaults, such as `ttl`, but not its handler defaults, such as
+    `retry_on`.
     """
 
     task_class = BuquetTask
@@ -69,8 +70,8 @@ class BuquetBackend(QueueConfig, compat.BaseTaskBackend):  # type: ignore[misc]
 
         Raises:
             InvalidTask: if this backend does not take the task.
-            TypeError: if an argument is not JSON.
-            BuquetError: as `Queue.submit` does.
+            TypeError: if an argument can't be serialized as JSON.
+            BuquetError: for the same reasons as in `Queue.submit`.
         """
         self.validate_task(task)
         task_type, input, options = build_stored_call(task, self, args, kwargs)

@@ -37,12 +37,12 @@ HAS_DJANGO_TASKS = any(map(find_spec, ("django.tasks", "django_tasks")))
 
 
 def get_queue(alias: str = DEFAULT_ALIAS) -> Queue:
-    """Return a queue of this site, to look at its tasks or to change them.
+    """Return your project's `buquet.Queue`, so that you can inspect or change its tasks.
 
     Args:
         alias: a backend in `TASKS`. If the default backend is not buquet's, the first buquet
-            backend is used. Without one, the queue is at BUQUET_URL, or else in the file
-            `queue.db` in `BASE_DIR`.
+            backend is used. If there is no buquet backend, the queue is at `BUQUET_URL`, or else in
+            the file `queue.db` in `BASE_DIR`.
 
     Raises:
         ConfigurationError: if there is no such queue, or its settings are wrong.
@@ -302,5 +302,5 @@ class SiteRegistry(Registry):
 
 
 tasks = SiteRegistry()
-"""Declares functions as tasks: `@tasks.task`. Do so in the module `tasks` of an app, where
-workers look for them. `tasks.include` adds another registry."""
+"""Your project's `buquet.Registry`. Declare tasks with `@tasks.task` in an app's `tasks` module,
+which is where workers look for them. Use `tasks.include` to add another registry."""

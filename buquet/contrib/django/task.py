@@ -43,7 +43,7 @@ _HINT_BY_UNKNOWN_OPTION = resolve.OPTION_HINTS | {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BuquetTask(Task):  # type: ignore[misc]  # Django has no types
-    """A task of `django.tasks` that takes the options of a submit and of a handler."""
+    """A `django.tasks` task that also accepts buquet's submit and handler options."""
 
     options: SubmitOptions = field(default_factory=SubmitOptions, compare=False)
     call_options: SubmitOptions = field(default_factory=SubmitOptions, compare=False, repr=False)
@@ -75,12 +75,13 @@ class BuquetTask(Task):  # type: ignore[misc]  # Django has no types
         raise missing_attribute_error(self, name, "enqueue")
 
     def using(self, **options: Any) -> BuquetTask:
-        """Return the same task with other options: those of Django, and those of `submit`.
+        """Return a copy of this task with other Django options or `buquet.SubmitOptions`.
 
-        So `remind.using(ttl=timedelta(hours=1)).enqueue(12)` starts within the hour, or never.
+        For example, `remind.using(ttl=timedelta(hours=1)).enqueue(12)` enqueues a task that expires
+        unless it starts within an hour.
 
         Raises:
-            TypeError: if there is no such option.
+            TypeError: if you pass an unknown option.
             InvalidTask: if an option is out of range.
         """
         if misplaced := EXTRA_HANDLER_OPTIONS & options.keys():
@@ -102,7 +103,7 @@ class BuquetTask(Task):  # type: ignore[misc]  # Django has no types
         """Capture a call as `enqueue` would, for `submit_on_commit` or `Queue.submit_many`.
 
         Raises:
-            TypeError: if an argument is not JSON.
+            TypeError: if an argument can't be serialized as JSON.
         """
         backend = self.get_backend()
         queue = None

@@ -52,18 +52,19 @@ logger = logging.getLogger(__name__)
 def make_worker(
     alias: str = DEFAULT_ALIAS, queue_names: Iterable[str] | None = None, **settings: Any
 ) -> Worker:
-    """Load the site, and create a worker for it.
+    """Load your project, and return a worker for its tasks.
 
-    It serves all backends in `TASKS` that use the same store as `alias`. With `DEBUG`, each
-    attempt reloads templates, and starts with an empty `connection.queries`.
+    The worker serves all backends in `TASKS` that use the same store as `alias`. If `DEBUG` is on,
+    each attempt reloads templates and starts with an empty `connection.queries`.
 
     Args:
         alias: a backend in `TASKS`.
-        queue_names: serve only these queue names. A function without one belongs to `default`.
-        **settings: see `Worker`.
+        queue_names: the named queues to serve. A function without a queue name belongs to
+            `default`.
+        **settings: the options of `buquet.Worker`.
 
     Raises:
-        ConfigurationError: if there is no such queue or name, if the site has no tasks, or if a
+        ConfigurationError: if there is no such queue or name, if your project has no tasks, or if a
             setting is out of range.
     """
     load_site()

@@ -47,24 +47,26 @@ DIRECTORY_BUCKET_SUFFIXES = ("--x-s3", "--xa-s3")
 
 
 class S3Store(BucketStore):
-    """Objects in a bucket, all under an optional prefix.
+    """A store that keeps its objects in an S3 bucket, under an optional prefix.
 
-    Credentials, region, endpoint and proxies come from boto3's own chain, unless they are given
-    here. Index entries that commits drop are deleted in bulk, by a commit or listing some
-    seconds later; `flush` does it at once.
+    Unless you pass them here, the credentials, region, endpoint and proxies come from boto3's usual
+    settings. Obsolete index entries are deleted in bulk, by a commit or listing some seconds later.
+    Call `flush` to delete them immediately.
 
     Args:
         bucket: the name of the bucket.
         prefix: the prefix of all keys, for several queues in one bucket.
-        client: a ready boto3 client, used for everything. After a fork the child must not use it.
+        client: your own boto3 client, to use for all requests. A child process must not use it
+            after a fork.
         session: a boto3 session to make the client with.
         config: a botocore `Config`, for proxies and the like; it overrides buquet's settings,
             except for the retries and `give_up_after`.
-        endpoint_url: where the store is, if it is not AWS.
+        endpoint_url: the server's URL, if you don't use AWS.
         region_name: the region of the bucket.
-        threads: how many threads use the store at the same time.
-        give_up_after: how many seconds an operation, such as a submit, waits for a store that does
-            not answer. Then it raises `StoreUnavailable`. The default is about twenty.
+        threads: how many threads use the store at the same time, which sets the size of the
+            connection pool. The default, 1,008, suits any worker.
+        give_up_after: how many seconds an operation, such as a submit, waits for an unresponsive
+            store before it raises `StoreUnavailable`. The default is about twenty seconds.
         clock: the local clock.
         on_request: called with `get`, `put`, `list` or `delete` for each request sent.
     """
@@ -124,7 +126,7 @@ class S3Store(BucketStore):
         return self._client.client_for_user()
 
     def get(self, key: str, *, unless: str | None = None) -> Stored | None:
-        """Read an object; None if there is none, or if its etag is `unless`."""
+        """Return an object, or None if it doesn't exist or its etag equals `unless`."""
         params = {"Key": self.prefix + key}
         expected = [ErrorKind.NO_SUCH_KEY]
         if unless:

@@ -44,12 +44,15 @@ MAX_PROGRESS_DATA_BYTES = 1024
 
 
 def current_context() -> TaskContext | None:
-    """Return the context of the attempt that the caller is part of; None outside a task."""
+    """Return the `TaskContext` of the current attempt, or None outside a task."""
     return attempt_context.get()
 
 
 class TaskContext:
-    """Tells a handler about its attempt, and lets it report progress."""
+    """Tells a handler about its attempt, and lets it report progress.
+
+    To get the context, give your handler a parameter called `context`, or call `current_context`.
+    """
 
     def __init__(self, claim: Claim, queue: Queue) -> None:
         self._claim = claim
@@ -70,22 +73,24 @@ class TaskContext:
         """The tasks of `depends_on`, in the order given. They are read on first use.
 
         Raises:
-            TaskNotFound: if one was deleted from the store by something other than buquet.
+            TaskNotFound: if a dependency was deleted from the store by something other than buquet.
         """
         found = self._queue.ledger.dependencies.of(self._claim.task)
         return [found[each] or self._queue.get(each) for each in self._claim.task.depends_on]
 
     @property
     def attempt(self) -> int:
-        """Which attempt this is, from 1."""
+        """The number of this attempt, starting at 1."""
         return self._claim.task.attempt
 
     @property
     def lease_lost(self) -> bool:
-        """Whether the worker has lost the task, so that the result will probably be dropped.
+        """Whether the worker has lost the task, so that the result will probably be discarded.
 
-        The lease could not be renewed, the attempt was abandoned, or the worker is stopping. It is
-        False again if the worker finds, after an outage, that it has kept the task and any slot.
+        This happens if the lease could not be renewed, the attempt was abandoned, or the worker is
+        shutting down. Another worker may have taken over the task. The value returns to False if
+        the worker finds, after an outage, that it still holds the task and any slot in a shared
+        limit.
         """
         return self._claim.lease_lost
 
@@ -94,9 +99,10 @@ class TaskContext:
         return self._queue.now()
 
     def remaining(self) -> timedelta | None:
-        """Return the time until the deadline: negative once it has passed, None if there is none.
+        """Return the time left until the deadline, or None if the task has no deadline.
 
-        The deadline limits the start: an attempt that has started may finish after it.
+        The result is negative once the deadline has passed. A deadline only limits when an attempt
+        starts, so a running attempt may finish after it.
         """
         deadline = self._claim.task.expires_at
         return None if deadline is None else deadline - self.now()
@@ -109,22 +115,23 @@ class TaskContext:
         """End the attempt if somebody has asked to cancel this task. It becomes `cancelled`.
 
         Raises:
-            CancelledError: which the handler should not catch.
+            CancelledError: if cancellation was requested. Don't catch it in your handler.
         """
         if self.is_cancellation_requested():
             self._claim.has_raised_cancel = True
             raise CancelledError(self._claim.task.id)
 
     def raise_if_stopping(self) -> None:
-        """End the attempt if the worker is stopping. The task is released, and uses no attempt.
+        """End the attempt if the worker is shutting down, so that the task can resume elsewhere.
 
-        It does nothing for a task that is past its deadline, which could not start again.
+        The task is requeued without using up an attempt. If the task is past its deadline, this
+        method does nothing, because the task could not start again.
 
-        An exception group, as from `asyncio.TaskGroup`, releases the task too, if it holds nothing
-        but `WorkerStopping`.
+        An exception group, such as one from `asyncio.TaskGroup`, also requeues the task if it
+        contains only `WorkerStopping`.
 
         Raises:
-            WorkerStopping: which the handler should not catch.
+            WorkerStopping: if the worker is shutting down. Don't catch it in your handler.
         """
         if not self._claim.is_worker_stopping():
             return
@@ -134,18 +141,18 @@ class TaskContext:
     def report_progress(self, fraction: SupportsFloat, text: str = "", *, data: Any = None) -> None:
         """Report progress. Others see it within a second on SQLite, and within three on S3.
 
-        It does not wait for the store, so call it as often as you like. The task's next attempt
-        finds the last report in `task.last_progress`. A rollback of your database does not undo a
-        report, so commit each step before you report it.
+        This method doesn't wait for the store, so call it as often as you like. The task's next
+        attempt finds the last report in `task.last_progress`. A rollback of your database does not
+        undo a report, so commit each step before you report it.
 
         Args:
-            fraction: from 0 to 1. A near miss is clamped.
+            fraction: how much is done, from 0 to 1. A value just outside this range is clamped.
             text: a message for people, cut off after 200 characters.
             data: JSON for programs, up to 1,024 bytes.
 
         Raises:
             InvalidOptions: if the fraction is out of range, or the text is not a string.
-            InvalidPayload: if the data is not JSON, or too large.
+            InvalidPayload: if the data can't be serialized as JSON, or is too large.
         """
         part = real_as_float(fraction)
         is_number = isinstance(part, int | float) and not isinstance(part, bool)

@@ -30,7 +30,7 @@ _DJANGO_FLAGS = ("--traceback", "--skip-checks", "--no-color")
 class Command(base.QueueCommand):
     """Runs a command of `buquet` on a queue of this site."""
 
-    help = "Run and manage the tasks of this site. See manage.py buquet --help."
+    help = "Run and manage your project's tasks. See manage.py buquet --help."
 
     def add_arguments(self, parser: CommandParser) -> None:
         """Add the options that select the queue."""

@@ -19,7 +19,7 @@ from buquet.contrib.django.site import get_queue
 class Command(QueueCommand):
     """Deletes old tasks."""
 
-    help = "Delete tasks that ended long ago."
+    help = "Delete old finished tasks."
 
     def add_arguments(self, parser: CommandParser) -> None:
         """Add the options."""
@@ -36,10 +36,12 @@ class Command(QueueCommand):
             type=split_names,
             action="extend",
             metavar="STATUS,...",
-            help="Only these statuses, such as completed. [default: all that have ended]",
+            help="Only these statuses, such as completed. [default: all final statuses]",
         )
         parser.add_argument(
-            "--dry-run", action="store_true", help="Delete nothing, and show what would be deleted."
+            "--dry-run",
+            action="store_true",
+            help="Show what would be deleted, without deleting it.",
         )
 
     def handle(self, **options: Any) -> None:

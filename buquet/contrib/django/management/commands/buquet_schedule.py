@@ -21,7 +21,7 @@ SCHEDULE_ACTIONS = ("enable", "disable", "trigger", "delete")
 class Command(QueueCommand):
     """Lists, syncs and changes schedules."""
 
-    help = "List the schedules, save those that the code declares (sync), or change one."
+    help = "List or change schedules, or save the schedules that your code declares (sync)."
 
     def add_arguments(self, parser: CommandParser) -> None:
         """Add the arguments."""
@@ -31,7 +31,9 @@ class Command(QueueCommand):
         )
         parser.add_argument("name", nargs="?", help="Which schedule to change.")
         parser.add_argument(
-            "--prune", action="store_true", help="With sync: delete those no longer declared."
+            "--prune",
+            action="store_true",
+            help="With sync, delete schedules that are no longer declared.",
         )
 
     def handle(self, **options: Any) -> None:

@@ -17,7 +17,7 @@ from buquet.sweeper.standalone import StandaloneSweeper
 class Command(QueueCommand):
     """Sweeps once, for sites without a running worker."""
 
-    help = "Expire late tasks and recover those of dead workers, once. Workers do so by themselves."
+    help = "Expire overdue tasks and recover dead workers' tasks once. Workers also do this."
 
     def add_arguments(self, parser: CommandParser) -> None:
         """Add the options."""

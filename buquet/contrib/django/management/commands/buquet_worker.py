@@ -34,7 +34,7 @@ _WORKER_OPTION_DEFAULTS = {
 class Command(base.QueueCommand):
     """An alias of `buquet worker`. Under `call_command`, the worker runs in the calling thread."""
 
-    help = "Run the tasks of this site until SIGTERM or Ctrl-C."
+    help = "Run your project's tasks until SIGTERM or Ctrl-C."
 
     def add_arguments(self, parser: CommandParser) -> None:
         """Declare the options of `buquet worker`, so that `call_command` takes them as keywords."""
