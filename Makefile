@@ -3,6 +3,8 @@ PYTHON ?= python3
 BIN := .venv/bin
 INSTALLED := .venv/.installed
 READY := .venv/.ready
+DOCS_READY := .venv/.docs-ready
+DOCS_OUT := build/docs
 # A venv that works is kept. Made again by another Python, it would run the old interpreter on the new one's library.
 ENSURE_VENV := { $(BIN)/python -m pip --version >/dev/null 2>&1 || $(PYTHON) -m venv --clear .venv; }
 INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt
@@ -29,6 +31,11 @@ $(READY): $(INSTALLED)
 	$(INSTALL) --group dev
 	@touch $@
 
+# The reference imports Django, Flask and the other integrations, which are in the dev group.
+$(DOCS_READY): $(READY)
+	$(INSTALL) --group docs
+	@touch $@
+
 .PHONY: venv
 venv: $(READY) ## Create .venv with everything that development needs
 
@@ -36,7 +43,7 @@ venv: $(READY) ## Create .venv with everything that development needs
 .PHONY: constraints
 constraints: ## Update constraints.txt from pyproject.toml; UPGRADE=1 renews every pin
 	test -x $(BIN)/uv || { $(ENSURE_VENV) && $(INSTALL) uv; }
-	$(BIN)/uv pip compile --quiet pyproject.toml --all-extras --group dev $(if $(UPGRADE),--upgrade) \
+	$(BIN)/uv pip compile --quiet pyproject.toml --all-extras --group dev --group docs $(if $(UPGRADE),--upgrade) \
 		--universal --python-version 3.11 --fork-strategy fewest --no-annotate \
 		--custom-compile-command 'make constraints' --output-file constraints.txt
 
@@ -44,12 +51,19 @@ constraints: ## Update constraints.txt from pyproject.toml; UPGRADE=1 renews eve
 demo: $(INSTALLED) ## Show a queue and a worker at work, on SQLite
 	@$(BIN)/buquet demo
 
+# Reads every page again, because an incremental build would not repeat earlier warnings.
+.PHONY: docs
+docs: $(DOCS_READY) ## Build the manual as a searchable site, in build/docs
+	$(BIN)/python -m sphinx --quiet --fail-on-warning --fresh-env --conf-dir docs \
+		--doctree-dir '$(DOCS_OUT)-cache' . '$(DOCS_OUT)'
+	@echo 'Open $(DOCS_OUT)/index.html'
+
 .PHONY: test
 test: $(READY) ## Test in memory, on SQLite and on moto, in a few minutes; needs no network
 	$(PYTEST) -m 'not long'
 
 .PHONY: test-long
-test-long: $(READY) ## Run the slow tests: simulation, planted faults, SeaweedFS, failing networks
+test-long: $(DOCS_READY) ## Run the slow tests: simulation, planted faults, SeaweedFS, failing networks
 	$(PYTEST) -m 'long and not heavy and not main_job and not windows'
 
 .PHONY: test-heavy
@@ -102,7 +116,7 @@ bench: $(READY) ## Compare with other queues, which it installs in .bench; takes
 	$(BIN)/python scripts/bench
 
 .PHONY: cover
-cover: $(READY) ## Run all tests and show the lines that they do not reach
+cover: $(DOCS_READY) ## Run all tests and show the lines that they do not reach
 	$(BIN)/coverage run -m pytest
 	$(BIN)/coverage report
 
