@@ -2,23 +2,64 @@
 
 from __future__ import annotations
 
+import ast
 import inspect
 import re
+from functools import cache
+from itertools import pairwise
+from pkgutil import resolve_name
 from types import ModuleType
 
 import pytest
 from attrs import fields
 
 import buquet
+import buquet.store
 import buquet.testing
 from buquet import Queue, Task, TaskContext, Worker, errors
 from buquet.core import expiry_reasons
-from buquet.handlers.options import SubmitOptions
+from buquet.handlers.options import CommonOptions, Deadline, InheritedOptions, SubmitOptions
 from buquet.store.s3 import S3Store
-from tests.docs.reading import ROOT
+from tests.docs.reading import ROOT, prose
 
-API = (ROOT / "docs" / "api.md").read_text("utf-8")
-WORDS = set(re.findall(r"\w+", API))
+OVERVIEW = ROOT / "docs" / "api.md"
+API = OVERVIEW.read_text("utf-8")
+SOURCES = "\n".join(path.read_text("utf-8") for path in ROOT.glob("docs/reference/*.rst"))
+REFERENCE = dict(re.findall(r"^\.\. auto\w+:: (\w+).*\n((?: .*\n)*)", SOURCES, re.MULTILINE))
+"""The autodoc options of each name in the reference. test_site.py checks the built pages."""
+
+SIGNATURE = re.compile(r"`([\w.]+)\(([^`]*)\)`")
+OWNERS_BY_HEADING = {
+    "Queue": ["buquet.Queue"],
+    "Registry and TaskFunction": ["buquet.TaskFunction"],
+    "Schedules": ["buquet.Schedules"],
+    "Task": ["buquet.Task"],
+    "Worker and TaskContext": ["buquet.Worker", "buquet.TaskContext"],
+    "Stats and WorkerRecord": ["buquet.Queue"],
+    "Django": ["buquet.contrib.django"],
+    "Flask": ["buquet.contrib.flask.Buquet", "buquet.contrib.flask"],
+}
+"""Where to look up the functions in each section of the overview, apart from `buquet` itself."""
+
+
+@cache
+def described(kind: type) -> set[str]:
+    """The methods and fields that have a docstring in the body of a class."""
+    names = set()
+    for node, following in pairwise([*ast.parse(inspect.getsource(kind)).body[0].body, None]):
+        match node, following:
+            case ast.FunctionDef(name), _ if ast.get_docstring(node):
+                names.add(name)
+            case ast.AnnAssign(ast.Name(name)), ast.Expr(ast.Constant(str())):
+                names.add(name)
+    return names
+
+
+def in_reference(kind: type) -> set[str]:
+    """The members of a class that the reference describes."""
+    options = REFERENCE[kind.__name__]
+    assert ":members:\n" in options
+    return described(kind) - set(re.findall(r"\w+", options.partition(":exclude-members:")[2]))
 
 
 def public(kind: type) -> set[str]:
@@ -45,36 +86,76 @@ def test_every_error_is_public() -> None:
     assert ours - {"HandlerOutdated"} <= set(buquet.__all__)
 
 
-@pytest.mark.parametrize("name", [*buquet.__all__, *buquet.testing.__all__])
+@pytest.mark.parametrize(
+    "name", sorted({*buquet.__all__, *buquet.store.__all__, *buquet.testing.__all__})
+)
 def test_every_public_name_is_documented(name: str) -> None:
-    assert name in WORDS
+    assert name in REFERENCE
 
 
 @pytest.mark.parametrize("kind", [Queue, Worker, TaskContext], ids=lambda kind: kind.__name__)
 def test_every_public_method_is_documented(kind: type) -> None:
-    documented_elsewhere = {"id", "task_types"}
-
-    assert public(kind) - documented_elsewhere <= WORDS
+    assert public(kind) <= in_reference(kind)
 
 
 def test_every_option_and_every_field_is_documented() -> None:
     internal = {"extra"}
+    options = set(SubmitOptions.__annotations__)
+    inherited = described(CommonOptions) | described(Deadline) | described(InheritedOptions)
 
-    assert set(SubmitOptions.__annotations__) <= WORDS
-    assert {each.name for each in fields(Task)} - internal <= WORDS
+    assert options <= in_reference(SubmitOptions) | inherited
+    assert options <= set(re.findall(r"`(\w+)`", API))
+    assert {each.name for each in fields(Task)} - internal <= in_reference(Task)
 
 
-@pytest.mark.parametrize("name", ["CancelReport", "ChangeReport", "PruneReport", "SweepReport"])
+@pytest.mark.parametrize("name", [name for name in buquet.__all__ if name.endswith("Report")])
 def test_the_row_of_a_report_has_all_its_fields(name: str) -> None:
-    (row,) = re.findall(rf"^\| `{name}` \| (.*)", API, re.MULTILINE)
+    report = getattr(buquet, name)
 
-    assert set(re.findall(r"`(\w+)`", row)) == {each.name for each in fields(getattr(buquet, name))}
+    assert in_reference(report) == {each.name for each in fields(report)}
 
 
 def test_the_default_size_of_the_connection_pool_is_that_of_the_code() -> None:
     default = inspect.signature(S3Store).parameters["threads"].default
 
-    assert f"connection pool. The default, {default:,}," in API
+    assert "S3Store" in REFERENCE
+    assert f"connection pool. The default, {default:,}," in " ".join(S3Store.__doc__.split())
+
+
+def signatures_in_overview() -> list[tuple[str, str, str]]:
+    """The heading, function name and parameters of each signature in api.md."""
+    return [
+        (section.partition("\n")[0], name.removeprefix("queue."), parameters)
+        for section in prose(OVERVIEW).split("\n## ")[1:]
+        for name, parameters in SIGNATURE.findall(section)
+    ]
+
+
+def find_function(heading: str, name: str):
+    if "." in name:
+        return resolve_name(name)
+    owners = map(resolve_name, [*OWNERS_BY_HEADING.get(heading, []), "buquet"])
+    return next(getattr(owner, name) for owner in owners if hasattr(owner, name))
+
+
+def parameters_of(function) -> list[inspect.Parameter]:
+    found = inspect.signature(function).parameters.values()
+    return [each.replace(annotation=each.empty) for each in found if each.name != "self"]
+
+
+@pytest.mark.parametrize(("heading", "name", "parameters"), signatures_in_overview())
+def test_signatures_in_the_overview_match_the_code(heading, name, parameters) -> None:
+    actual = parameters_of(find_function(heading, name))
+    shown = parameters_of(eval(f"lambda {parameters.removesuffix('…')}: None"))
+    omitted = actual[len(shown) :]
+
+    assert shown == actual[: len(shown)]
+    assert bool(omitted) == parameters.endswith("…")
+    inspect.Signature(omitted).bind()  # raises if an omitted parameter is required
+
+
+def test_the_overview_has_signatures_for_each_part_of_the_api() -> None:
+    assert {heading for heading, _, _ in signatures_in_overview()} >= set(OWNERS_BY_HEADING)
 
 
 def test_the_tree_of_errors_matches_the_code() -> None:
