@@ -47,8 +47,8 @@ def test_every_option_of_a_command_is_in_the_docs(command: str) -> None:
         return DOCS.read_text().partition(f"\n## {title}\n")[2].partition("\n## ")[0]
 
     text = section(f"buquet {command}")
-    if "(#which-tasks)" in text:
-        text += section("Which tasks")
+    if "(#selecting-tasks)" in text:
+        text += section("Selecting tasks")
     common = {"--url", "--json", "--quiet", "--debug", "--help"}
 
     assert {each for each in configurable_options(command) - common if each not in text} == set()
