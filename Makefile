@@ -3,13 +3,16 @@ PYTHON ?= python3
 BIN := .venv/bin
 INSTALLED := .venv/.installed
 READY := .venv/.ready
+TEST_READY := .venv/.test-ready
+LINT_READY := .venv/.lint-ready
 DOCS_READY := .venv/.docs-ready
 DOCS_OUT := build/docs
 # A venv that works is kept. Made again by another Python, it would run the old interpreter on the new one's library.
 ENSURE_VENV := { $(BIN)/python -m pip --version >/dev/null 2>&1 || $(PYTHON) -m venv --clear .venv; }
 INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt
-# One more than there are cores, since many tests wait for other processes.
-PROCESSES := $(shell $(PYTHON) -c 'import os; print(min(1 + (os.cpu_count() or 1), 4))')
+CORES := $(shell $(PYTHON) -c 'import os; print(os.cpu_count() or 1)')
+# One more than there are cores, since many long tests wait for other processes.
+PROCESSES := $(shell $(PYTHON) -c 'print(min(1 + $(CORES), 4))')
 # Hundreds of tests start processes, which compile every module anew where this is set, as it often is in containers.
 export PYTHONDONTWRITEBYTECODE :=
 PYTEST := $(BIN)/python -m pytest --numprocesses $(PROCESSES) --dist worksteal
@@ -26,15 +29,19 @@ $(INSTALLED): pyproject.toml constraints.txt buquet/version.py
 	@touch $@
 
 # pip comes first: the one that Python ships may not know dependency groups.
-$(READY): $(INSTALLED)
+$(TEST_READY): $(INSTALLED)
 	$(INSTALL) pip
-	$(INSTALL) --group dev
+	$(INSTALL) --group test
 	@touch $@
 
-# The reference imports Django, Flask and the other integrations, which are in the dev group.
-$(DOCS_READY): $(READY)
-	$(INSTALL) --group docs
+# These need the test group too, since mypy and the API reference import Django and Flask.
+$(LINT_READY) $(DOCS_READY): .venv/.%-ready: $(TEST_READY)
+	$(INSTALL) --group $*
 	@touch $@
+
+$(READY): $(TEST_READY)
+	$(INSTALL) --group dev
+	@touch $@ $(LINT_READY) $(DOCS_READY)
 
 .PHONY: venv
 venv: $(READY) ## Create .venv with everything that development needs
@@ -43,7 +50,7 @@ venv: $(READY) ## Create .venv with everything that development needs
 .PHONY: constraints
 constraints: ## Update constraints.txt from pyproject.toml; UPGRADE=1 renews every pin
 	test -x $(BIN)/uv || { $(ENSURE_VENV) && $(INSTALL) uv; }
-	$(BIN)/uv pip compile --quiet pyproject.toml --all-extras --group dev --group docs $(if $(UPGRADE),--upgrade) \
+	$(BIN)/uv pip compile --quiet pyproject.toml --all-extras --group dev $(if $(UPGRADE),--upgrade) \
 		--universal --python-version 3.11 --fork-strategy fewest --no-annotate \
 		--custom-compile-command 'make constraints' --output-file constraints.txt
 
@@ -59,15 +66,15 @@ docs: $(DOCS_READY) ## Build the manual as a searchable site, in build/docs
 	@echo 'Open $(DOCS_OUT)/index.html'
 
 .PHONY: test
-test: $(READY) ## Test in memory, on SQLite and on moto, in a few minutes; needs no network
-	$(PYTEST) -m 'not long'
+test: $(TEST_READY) ## Run the quick tests: in memory, on SQLite and on moto
+	$(PYTEST) --maxprocesses $(CORES) -m 'not long'
 
 .PHONY: test-long
-test-long: $(DOCS_READY) ## Run the slow tests: simulation, planted faults, SeaweedFS, failing networks
+test-long: $(READY) ## Run the long tests: processes, servers, simulated fleets, old releases
 	$(PYTEST) -m 'long and not heavy and not main_job and not windows'
 
 .PHONY: test-heavy
-test-heavy: $(READY) ## Repeat long tests at their largest sizes
+test-heavy: $(READY) ## Repeat long tests at other sizes and in other combinations
 	$(PYTEST) -m heavy
 
 .PHONY: test-windows
@@ -116,17 +123,17 @@ bench: $(READY) ## Compare with other queues, which it installs in .bench; takes
 	$(BIN)/python scripts/bench
 
 .PHONY: cover
-cover: $(DOCS_READY) ## Run all tests and show the lines that they do not reach
+cover: $(READY) ## Run all tests and show the lines that they do not reach
 	$(BIN)/coverage run -m pytest
 	$(BIN)/coverage report
 
 .PHONY: format
-format: $(READY) ## Rewrite the code to the house format
+format: $(LINT_READY) ## Rewrite the code to the house format
 	$(BIN)/ruff check --fix --quiet . || true
 	$(BIN)/ruff format --quiet .
 
 .PHONY: lint
-lint: $(READY) ## Check format, lint, layers and types
+lint: $(LINT_READY) ## Check format, lint, layers and types
 	$(BIN)/ruff format --check --quiet .
 	$(BIN)/ruff check .
 	$(BIN)/lint-imports

@@ -1,4 +1,4 @@
-"""Stores and servers for all tests."""
+"""Fixtures for all tests: queues, stores and servers."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ import pytest
 from hypothesis import settings
 
 from buquet import Queue, Registry, connect
+from buquet.cli.output import show
 from buquet.store import MemoryStore, Store
 from buquet.store.s3 import S3Store
 from buquet.store.sqlite import SqliteStore
@@ -34,8 +35,10 @@ from tests.support.s3_servers import (
 
 pytest_plugins = [
     "tests.support.plugins.commands",
+    "tests.support.plugins.cpu_times",
     "tests.support.plugins.processes",
     "tests.support.plugins.skips",
+    "tests.support.plugins.tiers",
 ]
 
 # For a busy machine: few examples, always the same, and no time limit.
@@ -47,18 +50,6 @@ gc.set_threshold(30_000, 20, 20)
 
 # Whoever imports the part for Django needs it, such as the tests of all docstrings.
 os.environ.setdefault("DJANGO_SETTINGS_MODULE", "tests.contrib.django.project.settings")
-
-
-@pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
-    """Mark heavy tests as long, and those on SeaweedFS: it takes 15 seconds to start."""
-    for item in items:
-        values = getattr(getattr(item, "callspec", None), "params", {}).values()
-        names = [*item.fixturenames, *(each for each in values if isinstance(each, str))]
-        if "seaweed" in names or "mortal" in names or item.get_closest_marker("heavy"):
-            item.add_marker(pytest.mark.long)
-    # The longest tests begin first, or one of them ends the run alone.
-    items.sort(key=lambda item: item.get_closest_marker("timeout") is None)
 
 
 def pytest_terminal_summary(terminalreporter: Any) -> None:
@@ -122,12 +113,15 @@ def _nothing_depends_on_this_machine(tmp_path_factory: pytest.TempPathFactory) -
 
 
 @pytest.fixture(autouse=True)
-def _loggers_stay_as_they_are() -> Iterator[None]:
-    """Commands that run in this process set the level of our loggers."""
-    logger = logging.getLogger("buquet")
-    level = logger.level
+def _undo_command_side_effects() -> Iterator[None]:
+    """A command that runs in this process changes global state, which later tests would see."""
+    loggers = [logging.getLogger(name) for name in (None, "buquet", "botocore")]
+    levels = {logger: logger.level for logger in loggers}
     yield
-    logger.setLevel(level)
+    for logger, level in levels.items():
+        if logger.level != level:
+            logger.setLevel(level)
+    show.set_quiet(False)
 
 
 @pytest.fixture
@@ -240,9 +234,7 @@ def seaweed_store(seaweed: S3Server) -> Iterator[S3Store]:
     store.close()
 
 
-@pytest.fixture(
-    params=["memory", "sqlite", "moto", pytest.param("seaweed", marks=pytest.mark.long)]
-)
+@pytest.fixture(params=["memory", "sqlite", "moto", "seaweed"])
 def store(request: pytest.FixtureRequest) -> Store:
     """An empty store of each kind, one after another."""
     store: Store = request.getfixturevalue(f"{request.param}_store")

@@ -98,6 +98,7 @@ def test_an_answer_for_whose_time_the_process_was_stopped_does_not_tell_the_time
     assert abs(clock.now() - server.now()) <= timedelta(seconds=0.6)
 
 
+@pytest.mark.long
 @given(
     offset=st.floats(-4000, 4000),
     trips=st.lists(

@@ -76,6 +76,7 @@ def test_a_producer_imports_neither_the_worker_nor_the_metrics(python):
     assert not modules & {*FRAMEWORKS, *TERMINAL, "buquet.worker", "prometheus_client"}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("command", "expected"),
     [("list --status expired", {"tasks", "stats"}), ("sweep", {"sweep", "stats"})],
@@ -91,6 +92,7 @@ def test_a_command_for_cron_imports_only_itself(python, queue, tmp_path, command
     assert not modules & {*WORKER, *FRAMEWORKS, "prometheus_client", "rich.console"}
 
 
+@pytest.mark.long
 def test_help_imports_no_framework(python):
     [modules] = python("-m", "buquet", "--help")
 
@@ -98,6 +100,7 @@ def test_help_imports_no_framework(python):
     assert not modules & {"boto3", "botocore", "django", "flask"}
 
 
+@pytest.mark.long
 def test_each_process_of_a_worker_imports_its_part(python, queue, tmp_path):
     (tmp_path / "jobs.py").write_text(JOBS)
     queue.submit("job")
@@ -111,6 +114,7 @@ def test_each_process_of_a_worker_imports_its_part(python, queue, tmp_path):
     assert "buquet.process.isolated" in child - worker
 
 
+@pytest.mark.long
 def test_a_command_counts_for_the_scraper_of_a_shared_folder(python, queue, tmp_path):
     python("-m", "buquet", "submit", "--type", "job", PROMETHEUS_MULTIPROC_DIR=str(tmp_path))
 
@@ -118,6 +122,7 @@ def test_a_command_counts_for_the_scraper_of_a_shared_folder(python, queue, tmp_
     assert b"buquet_tasks_submitted" in counters.read_bytes()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "program",
     [

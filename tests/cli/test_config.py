@@ -42,6 +42,7 @@ def shown(command: Cli, *args: str, **more: Any) -> dict[str, Any]:
     return {row["name"]: (row["value"], Path(row["from"]).name) for row in rows}
 
 
+@pytest.mark.long
 def test_flags_win_over_the_environment_and_that_over_the_file(
     command: Cli, configured: Path
 ) -> None:
@@ -60,6 +61,7 @@ def test_each_option_can_be_set_in_the_environment(command: Cli, configured: Pat
     assert found["list.format"] == ("jsonl", "BUQUET_LIST_FORMAT")
 
 
+@pytest.mark.long
 def test_a_profile_is_put_over_the_other_settings(command: Cli, configured: Path) -> None:
     by_flag = shown(command, "--profile", "production")
     by_variable = shown(command, env={"BUQUET_PROFILE": "production"})

@@ -65,6 +65,7 @@ def test_dependents_are_replayed(cli: Cli, queue: Queue) -> None:
     assert queue.get(join.id).is_waiting
 
 
+@pytest.mark.long
 def test_the_tree_of_a_wide_join_or_a_long_chain_takes_few_reads() -> None:
     queue = Queue(store := FaultyStore(MemoryStore()))
     parts = [queue.submit(kind) for kind in ["done"] * 60 + ["open"] * 60]

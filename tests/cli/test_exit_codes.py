@@ -314,6 +314,7 @@ def test_every_error_has_a_code() -> None:
         assert exit_code_of(kind.__new__(kind)) in {1, 2, 3, 4, 5, 6}
 
 
+@pytest.mark.long
 def test_ctrl_c_while_the_program_starts_ends_it_without_a_traceback() -> None:
     code = (
         "import typer.main\n"

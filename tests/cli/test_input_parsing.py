@@ -196,6 +196,7 @@ for line in sys.argv[1:]:
 """
 
 
+@pytest.mark.long
 @pytest.mark.skipif(sys.platform != "linux", reason="Only Linux enforces a cap on memory.")
 @pytest.mark.parametrize(
     ("name", "commands"),

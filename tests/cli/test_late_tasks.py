@@ -22,6 +22,7 @@ def late(queue: Queue, **filters: Any) -> LateCount:
     return queue.inspector.count_late(Selection.of({"status": "expired", **filters}))
 
 
+@pytest.mark.long
 def test_each_view_says_how_many_are_late(cli: Callable[..., Any], queue: Queue) -> None:
     marked = queue.mark_expired(queue.submit("fax").id)
     first, _ = queue.submit_many([("fax", "ann"), ("fax", "bob")], ttl_seconds=0)
@@ -78,6 +79,7 @@ def test_the_count_is_what_a_sweep_expires(
         assert late(queue) == stats.total_late(queue.stats()) == LateCount()
 
 
+@pytest.mark.long
 def test_a_large_queue_is_sampled_without_writes(monkeypatch: pytest.MonkeyPatch) -> None:
     store = FaultyStore(MemoryStore(FakeClock()))
     queue = Queue(store)

@@ -325,6 +325,7 @@ def test_status_shows_several_tasks(cli: Cli, failed: list[str]) -> None:
     assert [task["id"] for task in two] == failed
 
 
+@pytest.mark.long
 def test_with_header_selects_exactly_or_is_refused(cli, queue):
     tasks = [queue.submit("mail", headers={"user": value}) for value in AWKWARD_HEADER_VALUES]
 

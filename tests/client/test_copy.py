@@ -369,6 +369,7 @@ def test_a_rate_goes_on_and_slots_and_workers_stay_behind(source, target, copy):
     assert len(reports) == 1
 
 
+@pytest.mark.long
 def test_a_chain_of_dependencies_may_be_longer_than_the_stack(source, target):
     task = source.main.submit("ok")
     for _ in range(1100):
@@ -382,6 +383,7 @@ def test_a_chain_of_dependencies_may_be_longer_than_the_stack(source, target):
     assert len(store.calls) < 10 * 1100
 
 
+@pytest.mark.long
 def test_a_copy_that_dies_at_any_request_can_be_used_and_repeated(source, clock):
     fill(source)
     source.store.shares_commits = True

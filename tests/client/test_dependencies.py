@@ -291,6 +291,7 @@ def test_newer_tasks_with_its_key_do_not_displace_a_dependency(site, queue):
     assert first.id not in site.statuses()
 
 
+@pytest.mark.long
 def test_a_long_list_is_stored_apart_and_checked_in_portions(site, queue, monkeypatch):
     monkeypatch.setattr("buquet.core.dependencies.MAX_READS_PER_CHECK", 40)
     monkeypatch.setattr("buquet.ledger.payloads.MAX_INLINE_BYTES", 2000)

@@ -40,6 +40,7 @@ def worker_of(queue):
     return worker
 
 
+@pytest.mark.long
 @SIZES
 def test_however_a_task_ends_no_trace_of_its_input_stays(store, input):
     queue = Queue(store)

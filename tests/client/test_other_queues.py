@@ -84,6 +84,7 @@ def test_hooks_results_and_metrics_are_those_of_the_function(queue, tasks):
     assert send.result(assert_submitted(queue, send, {"n": 1})) == 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("batches", [1, 1100])  # many are counted by SQL
 def test_counts_and_filters_of_a_type_cover_its_queues(queue, tasks, batches):
     send, bulk = declare(tasks)

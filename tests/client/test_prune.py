@@ -260,6 +260,7 @@ def test_a_store_that_ignores_the_condition_is_refused_before_anything_is_delete
     assert len(world.batches()) == 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_careless", [True, False])
 def test_a_bucket_that_cannot_be_pruned_is_warned_of_before_any_task_is_old(
     is_careless, moto, monkeypatch, caplog
@@ -464,6 +465,7 @@ def test_payloads_of_pruned_tasks_do_not_count_as_left_over(
     assert payloads(world) == []
 
 
+@pytest.mark.long
 def test_pruning_takes_a_read_and_a_delete_for_each_batch_and_few_requests_more() -> None:
     world = World()
     ended(world, 200, batch_size=2)
@@ -544,6 +546,7 @@ def test_pruning_works_on_a_file(tmp_path: Any) -> None:
     assert queue.prune(older_than=DAY) == PruneReport()
 
 
+@pytest.mark.long
 def test_pruning_payloads_on_sqlite_needs_far_less_room_than_they_take(tmp_path):
     clock = FakeClock()
     payloads = ["x" * 1_000_000] * 20

@@ -378,6 +378,7 @@ def test_an_output_against_its_schema_fails_the_task(queue: Queue) -> None:
     assert "output does not match its schema" in (queue.get(bad.id).last_error or "")
 
 
+@pytest.mark.long
 def test_a_function_has_the_type_of_its_module_when_its_file_is_run(
     tmp_path: Path,
 ) -> None:

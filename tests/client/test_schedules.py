@@ -110,6 +110,7 @@ def test_planners_finish_what_one_that_died_has_begun(store: Store) -> None:
     assert len(due) == len(set(due)) == 10
 
 
+@pytest.mark.long
 def test_a_planner_that_dies_at_any_call_loses_no_run_and_doubles_none() -> None:
     def plan(die_at: int | None, *, after: bool = False) -> tuple[World, int]:
         world = World()
@@ -279,6 +280,7 @@ def test_no_run_outlives_its_schedule_though_who_planned_it_died_before_noting_i
     assert runs(world.queue()) == []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("by", [pytest.param("disable", marks=pytest.mark.long), "plan"])
 def test_what_a_process_that_died_left_planned_is_cancelled_by_the_next(by: str) -> None:
     def disable(die_at: int | None, *, after: bool = False) -> tuple[World, int]:

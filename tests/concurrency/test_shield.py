@@ -120,6 +120,7 @@ def test_what_is_interrupted_sees_the_error_that_was_sent() -> None:
         pass
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("rounds", [300, pytest.param(3000, marks=pytest.mark.long)])
 def test_no_interruption_leaves_a_lock_taken_that_is_taken_within_the_shield(rounds: int) -> None:
     condition = threading.Condition()  # its `with` is Python code, and can be broken off

@@ -129,6 +129,7 @@ def test_hooks_have_an_application_context_too(buquet: Buquet) -> None:
     assert sorted(seen) == ["completed in shop", *["shop"] * 4]
 
 
+@pytest.mark.long
 def test_a_queue_does_not_keep_its_app_alive(buquet: Buquet) -> None:
     app = make_app(buquet)
     queue, there = buquet._queue_of(app), ref(app)

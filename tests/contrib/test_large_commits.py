@@ -364,6 +364,7 @@ def snapshots_of_plain_submits(block, ids):
     yield snapshot()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(12))
 def test_a_commit_has_the_result_of_storing_one_by_one(site, clock, seed):
     chance = random.Random(seed)
@@ -476,6 +477,7 @@ def test_the_outbox_keeps_the_rest_of_a_commit_when_the_store_fails(site, caplog
     assert "The store has failed" in warning
 
 
+@pytest.mark.long
 @only("outbox")
 def test_rows_left_for_lack_of_time_are_not_blamed_on_the_store(site, clock, monkeypatch, caplog):
     monkeypatch.setattr(commit, "_clock", clock)

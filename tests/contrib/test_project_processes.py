@@ -12,6 +12,8 @@ import pytest
 
 from buquet import connect
 
+pytestmark = pytest.mark.long
+
 DEFAULTS = "max_retries=5, ttl_seconds=3600, retry_on=KeyError"
 
 LIBRARY = """
@@ -141,7 +143,6 @@ def manage(request, tmp_path):
     return run
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     "manage", [DJANGO, WITHOUT_TASKS, FLASK], ids=["django", "no-tasks", "flask"], indirect=True
 )
@@ -171,7 +172,6 @@ def test_workers_children_sweeps_and_commands_see_the_same_site(manage, tmp_path
     assert [path.name for path in tmp_path.glob("*.db")] == ["own.db"]
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("manage", [DJANGO], ids=["django"], indirect=True)
 def test_a_command_without_checks_tells_of_the_runs_that_it_cancels(manage, tmp_path):
     with connect(path=tmp_path / "own.db") as queue:
@@ -193,7 +193,6 @@ FLASK_WITH_DEFAULT = FLASK | {
 }
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("manage", "command"),
     [
@@ -230,7 +229,6 @@ DJANGO_WITHOUT_LOCATION = DJANGO | {
 }
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("manage", "file"),
     [(DJANGO_WITHOUT_LOCATION, "queue.db"), (FLASK, "own.db")],
@@ -264,7 +262,6 @@ def test_a_site_without_django_tasks_has_its_settings_checked(manage, tmp_path):
     assert "TASKS['own'] has no effect" in told
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("manage", [DJANGO], ids=["django"], indirect=True)
 def test_a_command_names_the_first_error_of_a_module_that_it_imports_twice(manage, tmp_path):
     with (tmp_path / "shop/tasks.py").open("a") as module:
@@ -307,7 +304,6 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("manage", "config"),
     [

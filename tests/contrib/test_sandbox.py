@@ -12,6 +12,8 @@ import pytest
 from buquet import connect
 from tests.docs.reading import ROOT
 
+pytestmark = pytest.mark.long
+
 SETTINGS = """
 from tests.contrib.django.project.settings import *
 
@@ -303,7 +305,6 @@ RUNNERS = {
 }
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("runner", RUNNERS)
 def test_the_first_submit_of_a_test_may_come_from_a_thread(tmp_path: Path, runner: str) -> None:
     settings = "BUQUET_REAL_QUEUE_IN_TESTS = False"
@@ -344,7 +345,6 @@ class Test(SimpleTestCase):
 """
 
 
-@pytest.mark.long
 def test_worker_processes_refuse_another_store_than_that_of_the_test(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

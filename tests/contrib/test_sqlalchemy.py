@@ -144,11 +144,10 @@ class Program:
         return getattr(self.session, name)
 
 
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore::sqlalchemy.exc.SAWarning")  # of steps that make no sense
 @pytest.mark.parametrize("is_scoped", [False, True])
-@pytest.mark.parametrize(
-    "database", ["sqlite_with_savepoints", pytest.param("postgres", marks=pytest.mark.long)]
-)
+@pytest.mark.parametrize("database", ["sqlite_with_savepoints", "postgres"])
 def test_random_programs_store_a_task_for_each_row_and_no_other(request, database, is_scoped):
     engine, total = request.getfixturevalue(database), 0
     for seed in range(100):

@@ -48,6 +48,7 @@ def open_at_once(browser: Browser, pages: int) -> set[int]:
         return set(pool.map(open_one, range(pages)))
 
 
+@pytest.mark.long
 def test_fifty_open_pages_cost_as_much_as_one(
     browser: Browser, queue: Queue, store: FaultyStore, clock: FakeClock
 ) -> None:
@@ -79,6 +80,7 @@ def test_a_look_that_costs_much_is_not_taken_again_soon(
     assert not spent(store)
 
 
+@pytest.mark.long
 def test_of_many_failures_only_a_sample_is_read(
     browser: Browser, queue: Queue, store: FaultyStore
 ) -> None:
@@ -107,6 +109,7 @@ def test_a_store_that_is_unavailable_is_asked_once_for_all(
     assert 'data-refresh="10"' in browser.open("/queue").html  # it may be back then
 
 
+@pytest.mark.long
 def test_a_search_for_what_is_rare_ends_and_says_so(
     browser: Browser, queue: Queue, store: FaultyStore
 ) -> None:

@@ -20,6 +20,8 @@ from tests.support.helpers import shrink_pages
 from tests.support.large_queue import FUNCTIONS, LargeQueue
 from tests.support.workers import claim_task
 
+pytestmark = pytest.mark.long
+
 SIZES = {"ready": 3100, "scheduled": 60, "retrying": 55, "running": 3, "completed": 2100}
 SIZES |= {"failed": 109, "expired": 60, "cancelled": 5, "archived": 1}
 

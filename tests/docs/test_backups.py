@@ -63,6 +63,7 @@ def work_for_a_day(queue, runs, *, is_failing=False):
         queue.submit("sync", "fail" if is_failing and number == 1 else "ok", unique="stock")
 
 
+@pytest.mark.long
 def test_a_week_of_backups_survives_the_loss_of_the_file(clock):
     runs = Counter()
     with connect("sqlite:///queue.db", clock=clock) as queue:

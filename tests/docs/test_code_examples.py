@@ -257,6 +257,7 @@ def test_the_readmes_cron_line_expires_a_task_of_its_django_site(tmp_path):
         assert [task.name for task in queue.list("expired")] == ["shop.tasks.greet"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("page", ["testing.md", "long-tasks.md"])
 def test_the_tests_in_a_page_pass(tmp_path: Path, page: str) -> None:
     code = "\n".join(blocks(ROOT / "docs" / page, "python"))

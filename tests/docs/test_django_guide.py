@@ -31,7 +31,6 @@ buquet worker mysite.worker:worker --burst
 
 
 @pytest.mark.long
-@pytest.mark.timeout(600)  # it starts many processes, one after another
 def test_the_site_of_the_page_does_what_the_page_says(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, moto: S3Server
 ) -> None:

@@ -34,7 +34,6 @@ def site_files(port):
 
 
 @pytest.mark.long
-@pytest.mark.timeout(300)
 def test_the_site_gets_through_a_refusal_and_a_hang_of_its_mail_server(tmp_path):
     create, start, *_ = blocks(ONE_MACHINE, "sh")
     services = yaml.safe_load(blocks(ONE_MACHINE, "yaml")[0])["services"]

@@ -138,6 +138,7 @@ def test_a_sites_copy_has_the_options_of_its_plugin(url):
     assert result.exit_code == 0, result.output
 
 
+@pytest.mark.long
 def test_every_command_that_ends_works_and_shows_no_password(url, tmp_path):
     queue = connect()
     late = queue.submit("mail", ttl_seconds=0).id

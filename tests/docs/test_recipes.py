@@ -109,6 +109,7 @@ def test_a_list_of_own_tasks_costs_what_the_table_says(follow, row):
     assert f"{1000 * price_of(requests):.2f}" == dollars
 
 
+@pytest.mark.long
 def test_a_group_is_counted_and_cancelled_while_it_runs(follow):
     recipe = follow("Tracking and cancelling a group")
     other = recipe.send_letter.using(headers={"group": "june"}).submit("ann@example.org")

@@ -7,6 +7,8 @@ from tests.docs.reading import ROOT, blocks
 from tests.docs.running import run_block
 from tests.docs.terminals import Terminals
 
+pytestmark = pytest.mark.long
+
 CLI = ROOT / "docs" / "cli.md"
 SQLITE = ROOT / "docs" / "sqlite.md"
 

@@ -140,7 +140,6 @@ def check_search(browser: Chromium, url: str) -> None:
 
 
 # A single test, because each xdist process would build the site again for a shared fixture.
-@pytest.mark.timeout(600)
 def test_the_site_builds_with_a_complete_reference_and_working_search(tmp_path: Path) -> None:
     site = tmp_path / "site"
 

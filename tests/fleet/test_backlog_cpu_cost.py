@@ -45,7 +45,6 @@ def kept_as_placed(monkeypatch):
     return agrees
 
 
-@pytest.mark.long
 def test_kept_places_are_right_beside_limits_pauses_and_crashes(kept_as_placed):
     for seed in range(14):
         assert run_seed(seed, "progress").violation is None

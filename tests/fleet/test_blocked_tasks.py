@@ -11,7 +11,6 @@ from tests.support.marks import heavy
 
 LATER = timedelta(days=3)
 MANY = 2 * blocked.MAX_BLOCKED_TO_REREAD_ALL
-long = pytest.mark.long
 
 IDLE = 6.1
 """Dollars a month for a worker beside an empty queue."""
@@ -32,7 +31,6 @@ def pairs(fleet, count, task_type="work", **options):
     return [(each, fleet.submit(0, depends_on=each)) for each in parents]
 
 
-@long
 @pytest.mark.parametrize("task_type", ["work", "other"], ids=["paused", "no worker"])
 def test_tasks_that_nobody_runs_cost_little(fleet, task_type, record_property):
     fleet.queue.pause("work")
@@ -44,7 +42,7 @@ def test_tasks_that_nobody_runs_cost_little(fleet, task_type, record_property):
     assert dollars < IDLE + 1.6
 
 
-@pytest.mark.parametrize(("count", "most"), [(100, 0.7), pytest.param(500, 1.1, marks=long)])
+@pytest.mark.parametrize(("count", "most"), [(100, 0.7), (500, 1.1)])
 def test_a_long_wait_for_dependencies_costs_little(fleet, count, most, record_property):
     pairs(fleet, count, delay=LATER)
 
@@ -65,10 +63,8 @@ def kill_after_a_write_of(fleet, task_id, status):
     doomed, fleet.on_request = fleet.processes[-1], on_request
 
 
-@pytest.mark.parametrize("waited", [250, pytest.param(370, marks=long)])
-@pytest.mark.parametrize(
-    "options", [pytest.param({}, marks=long), {"delay": LATER}], ids=["no worker", "delayed"]
-)
+@pytest.mark.parametrize("waited", [250, 370])
+@pytest.mark.parametrize("options", [{}, {"delay": LATER}], ids=["no worker", "delayed"])
 @pytest.mark.parametrize("end", ["completed", "cancelled"])
 def test_a_crash_delays_a_wake_up_by_four_minutes_at_most(fleet, end, options, waited):
     (parent, child), *_ = pairs(fleet, MANY, "other", **options)
@@ -122,7 +118,6 @@ def test_blocked_tasks_expire_on_time(fleet):
     assert {fleet.queue.get(each).history[-1].event for each in ids} == {"expired"}
 
 
-@long
 @pytest.mark.parametrize(
     ("workers", "gets", "seconds"), [(1, 8, 28), (4, 10, 12), heavy(16, 20, 8)]
 )

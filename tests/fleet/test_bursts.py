@@ -392,7 +392,7 @@ def changes(fleet):
     "seeds",
     [
         range(8),
-        pytest.param(range(8, 40), marks=pytest.mark.long),
+        range(8, 40),
         pytest.param(range(40, 120), marks=pytest.mark.heavy),
     ],
     ids=str,

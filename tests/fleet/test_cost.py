@@ -11,7 +11,7 @@ from tests.fleet.fleet import PRICES, measure, without_journal
 from tests.simulation.faults.planting import returns, with_altered
 from tests.support.planted_faults import ROSTER, SCANS, TABLE, caught
 
-LONG, HEAVY = pytest.mark.long, pytest.mark.heavy
+HEAVY = pytest.mark.heavy
 
 
 def without_records(found):
@@ -21,10 +21,10 @@ def without_records(found):
 @pytest.mark.parametrize(
     ("workers", "rate", "takes", "seconds"),
     [
-        pytest.param(1, 5, 0.25, 20, marks=LONG),
+        (1, 5, 0.25, 20),
         (4, 5, 0.25, 30),
-        pytest.param(16, 5, 0.25, 60, marks=LONG),
-        pytest.param(16, 5, 8, 60, marks=LONG),
+        (16, 5, 0.25, 60),
+        (16, 5, 8, 60),
         pytest.param(7, 3, 1, 120, marks=HEAVY),
         pytest.param(16, 40, 0.25, 20, marks=HEAVY),
         pytest.param(64, 40, 0.25, 20, marks=HEAVY),
@@ -48,7 +48,6 @@ def test_not_everybody_wakes_for_a_delayed_task():
     assert found["p99"] <= 0.5
 
 
-@LONG
 def test_a_trickle_for_a_small_fleet():
     with without_journal():
         assert measure(4, rate=0.2, seconds=300)["month"] <= 32
@@ -78,7 +77,7 @@ def test_empty_tasks_take_three_puts_alone_and_next_to_none_in_batches():
     assert measure(1, batches=8, takes=0)["put"] <= 0.04
 
 
-@pytest.mark.parametrize(("poll_min", "seconds"), [(0.1, 2), pytest.param(2, 6, marks=LONG)])
+@pytest.mark.parametrize(("poll_min", "seconds"), [(0.1, 2), (2, 6)])
 def test_a_poll_min_is_honoured_beside_peers(fleet, poll_min, seconds):
     fleet.start(poll_min=timedelta(seconds=poll_min))
     fleet.start(3)

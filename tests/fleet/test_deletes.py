@@ -80,6 +80,5 @@ def test_a_stop_waits_for_a_stalled_delete(fleet):
     assert [each.key for each in fleet.bucket.list(keys.READY)] == [keys.DOORBELL]
 
 
-@pytest.mark.long
 def test_half_of_the_tasks_start_within_a_second_on_a_far_bucket():
     assert measure(1, rate=5, producers=1, profile="far")["p50"] <= 1

@@ -11,7 +11,6 @@ from tests.simulation.faults.planting import returns
 from tests.support.marks import heavy
 from tests.support.planted_faults import RINGS, caught
 
-LONG = pytest.mark.long
 DAY = 86400
 
 
@@ -34,14 +33,14 @@ def quiet(fleet):
     [
         (1, 5, 6.1),
         (1, 60, 2),
-        *(pytest.param(*each, marks=LONG) for each in [(4, 5, 9), (16, 5, 25)]),
+        (4, 5, 9),
+        (16, 5, 25),
     ],
 )
 def test_an_idle_month(workers, poll_max, most):
     assert measure(workers, poll_max=poll_max, seconds=600)["month"] <= most
 
 
-@LONG
 @pytest.mark.parametrize(
     ("workers", "a_day", "hours", "most"),
     [heavy(1, 1000, 4, 7.2), heavy(4, 1000, 2, 11), (1, 10_000, 1, 16)],
@@ -55,7 +54,6 @@ def test_a_quiet_queue_is_prompt_and_cheap(workers, a_day, hours, most):
     assert found["month"] - records <= most
 
 
-@LONG
 @pytest.mark.parametrize(
     ("workers", "rate", "seconds"), [(1, 5, 90), heavy(4, 5, 90), heavy(16, 5, 90)]
 )
@@ -67,7 +65,6 @@ def test_rings_cost_a_busy_queue_next_to_nothing(workers, rate, seconds):
     assert measure(workers, **case)["million"] <= 1.05 * without["million"]
 
 
-@LONG
 @pytest.mark.parametrize(
     ("workers", "rate", "seconds", "producer"),
     [
@@ -94,7 +91,7 @@ def test_steady_traffic_of_producers_that_do_not_ring_or_cannot_read(
     assert found["p50"] <= 1.2 * without["p50"]
 
 
-@pytest.mark.parametrize("workers", [1, pytest.param(4, marks=LONG)])
+@pytest.mark.parametrize("workers", [1, 4])
 @pytest.mark.parametrize("apart", [0.1, 0.9])
 def test_each_task_of_a_short_run_starts_soon(quiet, workers, apart):
     fleet, ids = quiet(workers, types=["work", "other"]), []
@@ -140,7 +137,7 @@ def test_the_busy_traffic_of_other_types_costs_an_idle_worker_few_polls(quiet):
     assert polls.count((idle, "list")) <= 30 / POLL_MAX + 1
 
 
-@pytest.mark.parametrize("workers", [1, pytest.param(4, marks=LONG)])
+@pytest.mark.parametrize("workers", [1, 4])
 @pytest.mark.parametrize(("poll_max", "delay"), [(5, 2), (5, 12), (5, 100), (60, 200)])
 def test_delayed_tasks_and_retries_start_on_time(quiet, workers, poll_max, delay):
     def fail_once(seconds, context):
@@ -163,7 +160,6 @@ def test_delayed_tasks_and_retries_start_on_time(quiet, workers, poll_max, delay
     assert max(fleet.waits.get(each, 99) for each in ids) <= 0.2
 
 
-@LONG
 def test_delayed_tasks_of_a_producer_that_does_not_ring_start_on_time(quiet):
     fleet = quiet(4)
     fleet.add_producers(doorbell=False)

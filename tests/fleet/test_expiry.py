@@ -13,7 +13,7 @@ from tests.fleet.fleet import POLL_MAX
 from tests.simulation.faults.planting import returns
 from tests.support.planted_faults import ROSTER, caught
 
-LONG, HEAVY = pytest.mark.long, pytest.mark.heavy
+HEAVY = pytest.mark.heavy
 
 
 class Busy:
@@ -38,7 +38,7 @@ class Busy:
         return max(self.late_by.get(each, 999) for each in ids)
 
 
-@pytest.mark.parametrize("workers", [1, pytest.param(3, marks=LONG)])
+@pytest.mark.parametrize("workers", [1, 3])
 def test_whatever_a_task_waits_for(fleet, workers):
     fleet.queue.pause("paused")
     busy = Busy(fleet, workers, types=["work", "paused"])
@@ -99,7 +99,7 @@ def test_an_entry_that_polls_have_left_behind(fleet):
 
 
 @pytest.mark.parametrize("task_type", ["work", "unknown"])
-@pytest.mark.parametrize("workers", [2, pytest.param(16, marks=LONG)])
+@pytest.mark.parametrize("workers", [2, 16])
 @pytest.mark.parametrize("end", ["killed", "stopped"])
 def test_after_a_worker_has_gone(fleet, workers, task_type, end):
     busy = Busy(fleet, workers, grace=0)
@@ -115,7 +115,6 @@ def test_after_a_worker_has_gone(fleet, workers, task_type, end):
     assert busy.latest(ids) <= POLL_MAX
 
 
-@LONG
 def test_during_a_long_sweep_and_with_nearly_a_thousand_batches(fleet):
     busy = Busy(fleet, 1)
     deadline = fleet.engine.now() + timedelta(seconds=65 - fleet.engine.time)
@@ -126,7 +125,6 @@ def test_during_a_long_sweep_and_with_nearly_a_thousand_batches(fleet):
     assert busy.latest(ids) <= POLL_MAX + 1
 
 
-@LONG
 def test_ten_thousand_tasks_in_batches_on_one_worker(fleet):
     busy = Busy(fleet, 1)
     deadline = fleet.engine.now() + timedelta(seconds=10)
@@ -186,7 +184,6 @@ def test_a_worker_that_stops_has_called_the_hook_of_each_expiry(fleet, slow_hook
 @pytest.mark.parametrize("size", [1, 100])
 @pytest.mark.parametrize("task_type", ["work", "unknown"])
 @pytest.mark.parametrize("stop_at", [2, 15, 65])
-@pytest.mark.long
 def test_a_stop_beside_a_task_and_many_late_ones_loses_no_hook(fleet, size, task_type, stop_at):
     """At first the expiry thread is alone. Later, free threads and a sweep find late tasks too."""
     items = [build.item(n, task_type, 0, {"ttl_seconds": 0.001}) for n in range(size)]
@@ -316,9 +313,9 @@ def test_tasks_expire_while_all_hooks_hang(fleet):
 @pytest.mark.parametrize(
     ("batches", "size"),
     [
-        pytest.param(100, 5, marks=LONG),
+        (100, 5),
         pytest.param(100, 100, marks=HEAVY),
-        pytest.param(600, 1, marks=LONG),
+        (600, 1),
         pytest.param(10_000, 1, marks=HEAVY),
     ],
 )
@@ -358,7 +355,6 @@ def test_the_deadline_of_a_task_that_has_ended_costs_no_read(fleet):
     assert not any(task in key for key in keys)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("test", "arguments"),
     [

@@ -11,7 +11,6 @@ from tests.fleet.fleet import PRICES, new_fleet, without_journal
 from tests.support.bucket import Bucket, assert_same_tasks
 from tests.support.marks import heavy
 
-LONG = pytest.mark.long
 BACKLOG = 1000
 """A rate with which no fleet here keeps up."""
 
@@ -37,7 +36,6 @@ def run_traffic_as_0_6(*workload):
         return run_traffic(*workload)
 
 
-@LONG
 @pytest.mark.parametrize(
     ("workers", "rate", "takes"),
     [
@@ -127,7 +125,6 @@ def test_lists_have_the_last_tasks_of_killed_workers_and_of_batches_that_have_pa
         bucket.assert_list(limit=50)
 
 
-@LONG
 @pytest.mark.parametrize(
     ("batch_size", "is_growing"), [heavy(1, False), (1, True), heavy(10, False)]
 )

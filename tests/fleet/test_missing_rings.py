@@ -11,8 +11,6 @@ from buquet.core.keys import DOORBELL
 from tests.fleet.fleet import CLAIM, POLL_MAX, measure
 from tests.support.planted_faults import ROSTER, caught
 
-LONG = pytest.mark.long
-
 
 def longest_wait(fleet, task_type="work", *, tasks=1, takes=0):
     """Submit without a ring just after each watch of a round, to a fleet that has come to rest."""
@@ -26,9 +24,7 @@ def longest_wait(fleet, task_type="work", *, tasks=1, takes=0):
     return max(fleet.waits.get(each, math.inf) for each in ids)
 
 
-@pytest.mark.parametrize(
-    "workers", [1, 2, *(pytest.param(each, marks=LONG) for each in (4, 7, 16, 40))]
-)
+@pytest.mark.parametrize("workers", [1, 2, 4, 7, 16, 40])
 def test_idle_workers_find_it_within_poll_max(fleet, workers):
     fleet.start(workers)
 
@@ -42,7 +38,6 @@ def test_so_does_a_worker_without_the_doorbell(fleet):
     assert not fleet.calls["doorbell get"]
 
 
-@LONG
 @pytest.mark.parametrize("task_type", ["a", "b", "c", "rare"])
 def test_so_do_the_workers_of_each_type(fleet, task_type):
     for types in ("a", "a b", "b c", "a c", "a b c", "a", "c rare", "a b", "a"):
@@ -52,7 +47,6 @@ def test_so_do_the_workers_of_each_type(fleet, task_type):
     assert longest_wait(fleet, task_type) <= POLL_MAX + CLAIM
 
 
-@LONG
 @pytest.mark.parametrize(("old", "new"), [(1, 1), (3, 1), (4, 4)])
 def test_so_do_workers_that_do_not_know_of_a_newcomer(fleet, old, new):
     fleet.start(old)
@@ -79,8 +73,8 @@ def test_nobody_relies_on_peers_that_keep_other_times(fleet, poll_max):
     ("workers", "settings"),
     [
         (3, {"threads": 1}),
-        pytest.param(3, {"limits": {"concurrency": 1}}, marks=LONG),
-        pytest.param(16, {"threads": 1}, marks=LONG),
+        (3, {"limits": {"concurrency": 1}}),
+        (16, {"threads": 1}),
     ],
     ids=str,
 )
@@ -93,14 +87,12 @@ def test_busy_workers_pass_it_on_within_twice_poll_max(fleet, workers, settings)
     assert longest_wait(fleet) <= 2 * POLL_MAX
 
 
-@LONG
 def test_a_worker_passes_on_the_tasks_for_which_it_has_no_thread(fleet):
     fleet.start(4, threads=1)
 
     assert longest_wait(fleet, tasks=4, takes=20) <= 2 * POLL_MAX
 
 
-@LONG
 @pytest.mark.parametrize("how", ["stops", "dies"])
 def test_the_watches_of_workers_that_have_left_are_taken_over(fleet, how):
     fleet.start(4)
@@ -112,7 +104,6 @@ def test_the_watches_of_workers_that_have_left_are_taken_over(fleet, how):
     assert longest_wait(fleet) <= POLL_MAX + CLAIM
 
 
-@LONG
 def test_until_then_it_is_found_within_six_times_poll_max(fleet):
     fleet.start(7)
     fleet.run(1)
@@ -124,7 +115,7 @@ def test_until_then_it_is_found_within_six_times_poll_max(fleet):
     assert longest_wait(fleet) <= 6 * POLL_MAX + CLAIM
 
 
-@pytest.mark.parametrize("workers", [1, pytest.param(4, marks=LONG)])
+@pytest.mark.parametrize("workers", [1, 4])
 def test_a_store_that_takes_one_write_a_second_for_a_key(fleet, workers):
     written_at = [-math.inf]
 
@@ -147,7 +138,7 @@ def test_a_store_that_takes_one_write_a_second_for_a_key(fleet, workers):
     assert len(written_at[1:]) < fleet.calls["doorbell put"]
 
 
-@pytest.mark.parametrize("workers", [1, pytest.param(4, marks=LONG)])
+@pytest.mark.parametrize("workers", [1, 4])
 def test_steady_traffic_without_rings_is_prompt_and_cheap(workers):
     found = measure(workers, rate=5, seconds=30, lead=30, producers=1, doorbell=False)
 

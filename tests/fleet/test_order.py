@@ -12,7 +12,6 @@ from tests.support.planted_faults import ORDER, QUEUE, QUOTA, TABLE, caught
 
 
 @pytest.mark.heavy
-@pytest.mark.timeout(600)  # a minute of CPU time, on cores that other tests share
 def test_half_an_hour_of_backlog_runs_before_its_deadlines(fleet):
     for _ in range(3000):
         fleet.submit(0.5, ttl=timedelta(minutes=35))
@@ -24,7 +23,7 @@ def test_half_an_hour_of_backlog_runs_before_its_deadlines(fleet):
     assert len(fleet.waits) == 3000
 
 
-@pytest.mark.parametrize("apart", [pytest.param(0, marks=pytest.mark.long), 0.3])
+@pytest.mark.parametrize("apart", [0, 0.3])
 @pytest.mark.usefixtures("small_table")
 def test_a_backlog_runs_oldest_first(fleet, apart):
     ids = []
@@ -42,7 +41,7 @@ def test_a_backlog_runs_oldest_first(fleet, apart):
     ("workers", "backlog"),
     [
         (1, 600),
-        pytest.param(4, 1500, marks=pytest.mark.long),
+        (4, 1500),
         pytest.param(2, 50_000, marks=pytest.mark.heavy),
     ],
 )
@@ -122,9 +121,7 @@ def test_a_limit_puts_a_task_at_risk(fleet):
     assert task in fleet.waits
 
 
-@pytest.mark.parametrize(
-    "phase", [0, pytest.param(2, marks=pytest.mark.long), pytest.param(4, marks=pytest.mark.long)]
-)
+@pytest.mark.parametrize("phase", [0, 2, 4])
 @pytest.mark.parametrize("in_a_batch", [True, False])
 def test_nothing_expires_behind_a_long_task_beside_an_idle_worker(fleet, phase, in_a_batch):
     fleet.start(2, threads=1)
@@ -141,7 +138,6 @@ def test_nothing_expires_behind_a_long_task_beside_an_idle_worker(fleet, phase, 
     assert fleet.ended == fleet.submitted
 
 
-@pytest.mark.long
 def test_the_share_of_a_stuck_worker_is_not_left_behind(fleet):
     fleet.start(threads=1)
     fleet.submit(3600)
@@ -194,7 +190,6 @@ def test_a_batch_that_is_being_written_keeps_its_priority(fleet, takes):
     assert set(list(fleet.waits)[-8:]) == slow
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("test", "arguments"),
     [

@@ -175,7 +175,6 @@ class Site:
         return {finding.check: finding.text for finding in findings if finding.level != "ok"}
 
 
-@pytest.mark.long
 @on_fleets_at_length
 def test_no_mail_fails_in_half_an_hour_of_refusals(fleet, workers):
     site = Site(fleet, workers, recipe(MAIL))
@@ -188,8 +187,6 @@ def test_no_mail_fails_in_half_an_hour_of_refusals(fleet, workers):
     assert site.statuses(site.codes).keys() == site.statuses(mails).keys() == {"completed"}
 
 
-@pytest.mark.long
-@pytest.mark.timeout(600)
 @on_fleets
 @pytest.mark.parametrize(
     ("kind", "minutes", "rate"),
@@ -208,7 +205,6 @@ def test_a_pause_spares_a_provider_that_refuses(fleet, workers, kind, minutes, r
 
 @on_fleets
 @pytest.mark.parametrize("minutes", [1.1, 1.4, 1.7, 2])
-@pytest.mark.long
 def test_paused_messages_go_out_soon_whenever_the_provider_recovers(fleet, workers, minutes):
     site = Site(fleet, workers, recipe(MAIL, SMS))
     site.provider.state = "refuses"
@@ -219,7 +215,6 @@ def test_paused_messages_go_out_soon_whenever_the_provider_recovers(fleet, worke
     assert site.statuses(messages) == {"completed": len(site.provider.delivered)}
 
 
-@pytest.mark.long
 @on_fleets_at_length
 @pytest.mark.parametrize(("kind", "minutes"), [("mail", 6), ("sms", 3), heavy("mail", 15)])
 def test_all_codes_start_while_the_provider_hangs(fleet, workers, kind, minutes):
@@ -234,7 +229,6 @@ def test_all_codes_start_while_the_provider_hangs(fleet, workers, kind, minutes)
     assert not site.exits
 
 
-@pytest.mark.long
 @on_fleets
 @pytest.mark.parametrize("rate", [1, heavy(5)])
 def test_a_provider_that_answers_429_is_left_alone(fleet, workers, rate):
@@ -251,7 +245,6 @@ def test_a_provider_that_answers_429_is_left_alone(fleet, workers, rate):
     assert sum(task.attempt - 1 for task in tasks) == site.provider.calls.total()
 
 
-@pytest.mark.long
 @on_fleets
 @pytest.mark.parametrize("state", ["refuses", "hangs"])
 def test_types_that_share_a_service_wait_together(fleet, workers, state):
@@ -312,7 +305,6 @@ def test_the_failure_of_a_type_that_shares_a_service_makes_a_mail(fleet):
     ],
     ids=["hangs", "fails", "retries-hangs", "retries-refuses", "pauses-hangs", "pauses-refuses"],
 )
-@pytest.mark.long
 def test_doctor_names_the_type_within_two_minutes(fleet, workers, code, kind, state, warning):
     site = Site(fleet, workers, code.replace("timeout=60", "timeout=10"), RETRIES=3)
     site.traffic(fleet.vary(MINUTE), 1, getattr(site, kind))
@@ -325,7 +317,6 @@ def test_doctor_names_the_type_within_two_minutes(fleet, workers, code, kind, st
     assert f" send_{kind}" in site.warnings()[warning]
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("kind", ["mail", "sms"])
 def test_doctor_names_a_type_with_a_long_timeout_within_four_minutes(fleet, kind):
     site = Site(fleet, 1, recipe(MAIL, SMS))

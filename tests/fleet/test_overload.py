@@ -16,8 +16,6 @@ from tests.fleet.overload import App, Workload
 from tests.simulation.faults.planting import skip
 from tests.support.planted_faults import TABLE, caught
 
-pytestmark = pytest.mark.long
-
 WORKLOADS = {
     "aws": Workload("aws", 22),
     "aws-slow": Workload("aws-slow", 16),
@@ -55,7 +53,6 @@ def test_ttl_keeps_throughput(name):
 
 
 @pytest.mark.heavy
-@pytest.mark.timeout(1200)
 @pytest.mark.parametrize("load", [2, 3])
 @pytest.mark.parametrize("name", WORKLOADS)
 def test_ttl_keeps_throughput_over_three_seeds(name, load, record_property):
@@ -66,7 +63,6 @@ def test_ttl_keeps_throughput_over_three_seeds(name, load, record_property):
 
 
 @pytest.mark.heavy
-@pytest.mark.timeout(1200)
 @pytest.mark.parametrize("name", ["aws-slow", "far", "concurrency", "shared rate", "batches"])
 def test_ttl_keeps_throughput_at_ten_times_the_capacity(name, record_property):
     share = kept_share(name, load=10, seed=1)

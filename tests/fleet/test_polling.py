@@ -13,9 +13,7 @@ from tests.simulation.faults.planting import with_altered
 from tests.support.planted_faults import SCANS, TABLE, caught
 
 
-@pytest.mark.parametrize(
-    ("rate", "seconds"), [(0.3, 30), pytest.param(4, 10, marks=pytest.mark.long)]
-)
+@pytest.mark.parametrize(("rate", "seconds"), [(0.3, 30), (4, 10)])
 @pytest.mark.parametrize("half_is", ["killed", "busy", "serving other types"])
 def test_with_half_the_fleet_away(fleet, half_is, rate, seconds):
     fleet.start(4, threads=1, types=["other"] if half_is.startswith("serv") else ["work", "other"])
@@ -60,7 +58,7 @@ def old_minutes_take(fleet, seconds):
 
 @pytest.mark.parametrize(
     "seconds",
-    [pytest.param(0, marks=pytest.mark.long), pytest.param(25, marks=pytest.mark.long), 600],
+    [0, 25, 600],
 )
 def test_recent_tasks_run_whatever_becomes_of_the_look_back(fleet, seconds):
     old = fleet.submit(0)

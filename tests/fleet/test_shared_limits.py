@@ -10,8 +10,6 @@ from tests.fleet.limits import ONE_EACH, Limited
 from tests.simulation.faults.planting import returns
 from tests.support.planted_faults import caught
 
-LONG = pytest.mark.long
-
 
 @pytest.fixture
 def limited(fleet):
@@ -34,7 +32,7 @@ def test_each_key_runs_one_task_at_a_time_and_keys_run_side_by_side(fleet, limit
 
 @pytest.mark.parametrize(
     ("concurrency", "count"),
-    [pytest.param(1, 40, marks=LONG), (3, 60), pytest.param(10, 120, marks=LONG)],
+    [(1, 40), (3, 60), (10, 120)],
 )
 def test_under_a_backlog_slots_are_handed_on_without_a_write(fleet, limited, concurrency, count):
     limited.declare(Limit("db", concurrency=concurrency))
@@ -65,7 +63,7 @@ def test_a_limit_as_large_as_the_fleet_does_not_slow_it_down():
     ("workers", "takes", "batch"),
     [
         (1, 0.05, 0),
-        *(pytest.param(8, *case, marks=LONG) for case in [(0.05, 0), (1, 0), (0.25, 100)]),
+        *((8, *case) for case in [(0.05, 0), (1, 0), (0.25, 100)]),
     ],
 )
 def test_a_rate_is_used_and_never_exceeded(fleet, limited, workers, takes, batch):
@@ -124,8 +122,8 @@ def test_limits_work_on_a_store_that_takes_a_second(fleet, limited, limit):
 @pytest.mark.parametrize(
     "terms",
     [
-        pytest.param({"concurrency": 1}, marks=LONG),
-        pytest.param({"rate": "9/s"}, marks=LONG),
+        {"concurrency": 1},
+        {"rate": "9/s"},
         {"concurrency": 5, "rate": "30/m"},
     ],
 )

@@ -14,8 +14,6 @@ from tests.simulation.engine import SimClock
 from tests.simulation.faults.planting import returns, skip
 from tests.support.planted_faults import CONGESTION, caught
 
-pytestmark = pytest.mark.long
-
 WARNING = "The store is slow"
 
 
@@ -58,7 +56,6 @@ def test_tasks_start_again_within_a_minute_of_a_spike(store_class):
 
 
 @pytest.mark.heavy
-@pytest.mark.timeout(1200)
 @pytest.mark.parametrize(("capacity", "ttl"), [(50, 20), (100, 10)])
 @pytest.mark.parametrize("store_class", [Queueing, Throttling])
 def test_recovery_from_a_spike_over_three_seeds(store_class, capacity, ttl, record_property):

@@ -16,14 +16,12 @@ from tests.simulation.engine import Process
 from tests.simulation.faults.planting import returns, with_altered
 from tests.support.planted_faults import caught
 
-LONG, HEAVY = pytest.mark.long, pytest.mark.heavy
+HEAVY = pytest.mark.heavy
 LEASE = 60
 ONE_AT_A_TIME = {"limit": Limit("api", concurrency=1)}
 
 either_fault = pytest.mark.parametrize("fault", ["refuses", "hangs"])
-either_size = pytest.mark.parametrize(
-    "workers", [pytest.param(4, marks=LONG), pytest.param(16, marks=HEAVY)]
-)
+either_size = pytest.mark.parametrize("workers", [4, pytest.param(16, marks=HEAVY)])
 
 
 @pytest.fixture
@@ -135,7 +133,7 @@ def test_an_outage_repeats_no_task(fleet, fault, workers, seconds):
 @pytest.mark.parametrize(
     ("workers", "seconds", "lease"),
     [
-        pytest.param(4, 75, LEASE, marks=LONG),
+        (4, 75, LEASE),
         pytest.param(4, 700, 600, marks=HEAVY),
         pytest.param(4, 4000, LEASE, marks=HEAVY),
         *(pytest.param(16, seconds, LEASE, marks=HEAVY) for seconds in (50, 300, 1800)),
@@ -181,7 +179,6 @@ def test_a_shared_slot_outlasts_an_outage(fleet, fault, workers):
     assert len(fleet.contexts) == 1
 
 
-@LONG
 @either_fault
 def test_a_series_of_outages_repeats_no_task(fleet, fault):
     ids = start_tasks_for_outage(fleet, 4, 450)
@@ -214,7 +211,6 @@ def test_frequent_progress_reports_do_not_shorten_an_extension(fleet):
     assert not fleet.queue.get(task_id).lost_count
 
 
-@LONG
 def test_late_tasks_expire_while_leases_are_extended(fleet):
     start_apart(fleet, 4)
     task_id, holder = start_task(fleet)
@@ -259,7 +255,6 @@ def test_a_stopped_worker_extends_no_lease_in_its_process(fleet):
     assert seconds_until_recovered(fleet, task_id) < 2
 
 
-@LONG
 def test_rereading_many_batches_is_not_taken_for_an_outage(fleet):
     fleet.start(threads=1)
     task_id, holder = start_task(fleet)
@@ -284,7 +279,6 @@ def test_a_death_in_an_outage_is_noticed_within_a_lease_of_its_end(fleet, fault,
     assert seconds_until_recovered(fleet, task_id) <= LEASE
 
 
-@LONG
 def test_a_sweep_returns_to_a_parked_batch_whose_lease_it_has_extended(fleet):
     fleet.start()
     task_id, holder = start_task(fleet)
@@ -318,7 +312,6 @@ def test_a_worker_that_is_often_suspended_takes_over_from_a_dead_peer(fleet, lim
     assert len(fleet.contexts) == 2
 
 
-@LONG
 def test_a_stalling_worker_with_the_turn_to_sweep_recovers_a_parked_batch(fleet):
     fleet.start(types=("other",))
     fleet.run(5)
@@ -410,7 +403,6 @@ def test_a_stop_ends_the_wait_for_a_heartbeat(fleet):
     assert [report.recovered for report in reports] == [0]
 
 
-@LONG
 @either_fault
 def test_a_worker_that_is_cut_off_alone_loses_its_task(fleet, fault):
     start_apart(fleet, 4)

@@ -22,7 +22,7 @@ from tests.fleet.tenants import (
 from tests.simulation.faults.planting import returns, skip
 from tests.support.planted_faults import LANE, RESERVATIONS, ROUND_ROBIN, TABLE, caught
 
-LONG, HEAVY = pytest.mark.long, pytest.mark.heavy
+HEAVY = pytest.mark.heavy
 
 
 def test_the_ideal_round_robin_serves_whom_it_has_served_least_lately():
@@ -38,17 +38,17 @@ def case(mark, **values):
 
 BACKLOGS = [
     case((), size=200, table=100),
-    case(LONG, imports=5, size=80, table=100),
-    case(LONG, imports=20, size=40, takes=0.25),
+    case((), imports=5, size=80, table=100),
+    case((), imports=20, size=40, takes=0.25),
     case(HEAVY, imports=20, size=100, takes=0.25, batch_size=100),
     case(HEAVY, imports=20, size=8, takes=60),
-    case(LONG, imports=5, size=20, takes=60, batch_size=10),
-    case(LONG, imports=300, size=2, table=400),
+    case((), imports=5, size=20, takes=60, batch_size=10),
+    case((), imports=300, size=2, table=400),
     case(HEAVY, workers=4, size=800, table=200),
     case(HEAVY, workers=4, imports=5, size=600, batch_size=100),
     case(HEAVY, workers=4, imports=20, size=50, table=400),
-    case(LONG, workers=4, imports=20, size=8, takes=60, small_load=0.1),
-    case(LONG, workers=4, imports=5, size=50, takes=20, small_size=3, small_load=0.1),
+    case((), workers=4, imports=20, size=8, takes=60, small_load=0.1),
+    case((), workers=4, imports=5, size=50, takes=20, small_size=3, small_load=0.1),
     case(HEAVY, workers=4, imports=400, size=6, table=1000),
     case(HEAVY, workers=4, imports=2000, size=1),
     *(
@@ -62,7 +62,6 @@ BACKLOGS = [
 ]
 
 
-@pytest.mark.timeout(600)  # the largest take a minute of CPU time, on cores that others share
 @pytest.mark.parametrize("backlog", BACKLOGS)
 def test_small_tenants_pass_imports_at_little_cost(monkeypatch, backlog):
     backlog = dict(backlog)
@@ -161,7 +160,6 @@ SLOW_IMPORTS = [
 ]
 
 
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize("workload", SLOW_IMPORTS)
 def test_slow_imports_starve_no_mails(workload):
     workload = dict(workload)
@@ -290,7 +288,7 @@ def test_a_tenant_whose_tasks_vary_widely_leaves_threads_to_others(fleet):
     assert len(fleet.waits) - starts >= 20
 
 
-@pytest.mark.parametrize("workers", [1, pytest.param(4, marks=LONG)])
+@pytest.mark.parametrize("workers", [1, 4])
 @pytest.mark.parametrize(
     ("options", "seconds_per_start"),
     [
@@ -429,7 +427,6 @@ def test_a_worker_forgets_the_tenants_that_it_has_served(fleet, small_table):
     assert not any(tenant for times in scheduler._queue._reached_due_times for _, tenant in times)
 
 
-@LONG
 def test_the_share_of_a_stuck_worker_takes_its_turns(fleet):
     site = Site(fleet, fair="tenant")
     site.start(threads=1)

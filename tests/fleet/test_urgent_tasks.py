@@ -15,7 +15,7 @@ from tests.fleet.fleet import CLAIM, POLL_MAX, PRICES, new_fleet
 from tests.simulation.faults.planting import returns, with_altered
 from tests.support.planted_faults import QUEUE, QUOTA, RESERVATIONS, RINGS, RULES, caught
 
-LONG, HEAVY = pytest.mark.long, pytest.mark.heavy
+HEAVY = pytest.mark.heavy
 THREADS = 8
 TYPES = ["work", "code"]
 
@@ -83,7 +83,7 @@ def backlogs():
     cases = product((1, 4), (1, 20, 60, 300), (1, 20))
     for number, (workers, takes, batch) in enumerate(cases):
         for own in deadlines:
-            mark = LONG if own == deadlines[number % 3] and takes < 300 else HEAVY
+            mark = () if own == deadlines[number % 3] and takes < 300 else HEAVY
             is_quick = (workers, takes, batch, own) == (1, 20, 1, "none")
             yield pytest.param(workers, takes, batch, own, marks=() if is_quick else mark)
 
@@ -101,7 +101,6 @@ def test_deadlines_beside_a_backlog(fleet, workers, takes, batch, own):
     assert met_by(fleet, workers, codes, backlog, batch) >= 0.95 * met_ideally(codes, backlog)
 
 
-@LONG
 @pytest.mark.parametrize("workers", [1, 4])
 def test_deadlines_in_a_rush(fleet, workers):
     jobs = arrivals(Random(1), 1.5 * THREADS / 4, 240, 4, (15, 120))
@@ -161,7 +160,9 @@ def test_a_backlog_that_runs_by_deadline_is_owed_no_further_thread(fleet):
     [
         (2, 1, 8, 1),
         pytest.param(8, 2, 8, 1, marks=HEAVY),
-        *(pytest.param(*each, marks=LONG) for each in [(8, 10, 1, 1), (8, 1, 1, 50), (5, 2, 8, 1)]),
+        (8, 10, 1, 1),
+        (8, 1, 1, 50),
+        (5, 2, 8, 1),
     ],
 )
 def test_old_tasks_keep_a_quarter_of_the_threads(fleet, threads, old, urgent, batch):
@@ -255,7 +256,6 @@ def beside_a_backlog(workers, backlog, rate, **settings):
         return [fleet.waits[each] for each in ids], calls, price
 
 
-@LONG
 @pytest.mark.parametrize(
     ("workers", "backlog", "rate"),
     [(1, 900, 3), (1, 2500, 1), pytest.param(4, 2500, 1, marks=HEAVY)],
@@ -321,7 +321,6 @@ def test_a_failed_peek_is_not_repeated_before_the_next_poll(fleet):
     assert fleet.waits.keys() >= set(ids)
 
 
-@LONG
 def test_batches_of_short_tasks_stay_cheap_beside_a_higher_priority():
     def count_writes(priority):
         with new_fleet() as fleet:
@@ -335,7 +334,6 @@ def test_batches_of_short_tasks_stay_cheap_beside_a_higher_priority():
     assert count_writes(priority=5) <= 1.1 * count_writes(priority=0)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("test", "arguments"),
     [

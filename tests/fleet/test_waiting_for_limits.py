@@ -32,8 +32,8 @@ def start(limited, count=1, **settings):
     ("workers", "has_labels"),
     [
         (1, True),
-        pytest.param(1, False, marks=pytest.mark.long),
-        pytest.param(3, True, marks=pytest.mark.long),
+        (1, False),
+        (3, True),
     ],
 )
 def test_spent_rates_hold_up_nothing_are_not_read_and_lose_no_turn(
@@ -61,9 +61,7 @@ def test_spent_rates_hold_up_nothing_are_not_read_and_lose_no_turn(
     assert all(299 <= limited.span(key) <= 300 + POLL_MAX for key in range(KEYS))
 
 
-@pytest.mark.parametrize(
-    "limit", [pytest.param(RATE, marks=pytest.mark.long), ONE_EACH], ids=["rate", "slots"]
-)
+@pytest.mark.parametrize("limit", [RATE, ONE_EACH], ids=["rate", "slots"])
 def test_a_new_worker_runs_other_tasks_while_it_reads_closed_keys(fleet, limited, limit):
     limited.declare(limit)
     for key in range(300):
@@ -126,8 +124,8 @@ def test_the_backlog_of_one_slow_key_is_not_listed_for_each_start(fleet, limited
     "terms",
     [
         {"concurrency": 1},
-        pytest.param({"concurrency": 3}, marks=pytest.mark.long),
-        pytest.param({"rate": "5/s"}, marks=pytest.mark.long),
+        {"concurrency": 3},
+        {"rate": "5/s"},
         {"rate": "30/m"},
     ],
     ids=str,

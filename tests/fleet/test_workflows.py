@@ -20,9 +20,7 @@ def count_writes(fleet):
     return writes
 
 
-@pytest.mark.parametrize(
-    ("workers", "takes"), [(1, 0.25), (4, 0.25), pytest.param(2, 60, marks=pytest.mark.long)]
-)
+@pytest.mark.parametrize(("workers", "takes"), [(1, 0.25), (4, 0.25), (2, 60)])
 def test_a_step_of_a_chain_costs_five_writes_and_needs_no_poll(workers, takes):
     with new_fleet() as fleet:
         writes, ids = count_writes(fleet), []
@@ -67,7 +65,7 @@ def requests_of_join(batches):
 
 @pytest.mark.parametrize(
     "batches",
-    [3, pytest.param(10, marks=pytest.mark.long), pytest.param(100, marks=pytest.mark.heavy)],
+    [3, 10, pytest.param(100, marks=pytest.mark.heavy)],
 )
 def test_a_join_costs_a_few_requests_for_each_batch(batches):
     puts, gets = requests_of_join(batches)

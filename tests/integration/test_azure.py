@@ -170,7 +170,6 @@ def test_tasks_run_once_although_requests_and_responses_are_lost(azurite, url):
     assert proxy.hits.keys() == {"lost", "busy"}
 
 
-@pytest.mark.timeout(300)
 def test_a_soak_with_kills_loses_nothing(url, tmp_path):
     settings = Settings(seconds=20, seed=3, lease=4, workers=2, producers=1)
 

@@ -15,8 +15,6 @@ from tests.support.ceph import run_ceph
 from tests.support.s3_servers import new_prefix
 from tests.support.vendors import LosesRacesWith, OneWriteASecond
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
-
 
 def test_with_one_write_a_second_for_a_key_each_task_runs_once(moto):
     runs = []

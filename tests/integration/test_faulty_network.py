@@ -29,8 +29,6 @@ from tests.support.s3_servers import (
     new_prefix,
 )
 
-pytestmark = pytest.mark.timeout(600)
-
 TOO_LONG = 1.5 * READ_TIMEOUT
 TOO_LATE = fault_proxy.outlast(fault_proxy.delay(TOO_LONG))
 TOO_SLOW = fault_proxy.outlast(fault_proxy.trickle_request(5, TOO_LONG))
@@ -80,7 +78,6 @@ def told(caplog: pytest.LogCaptureFixture, level: int = logging.WARNING) -> list
     ]
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     "weather",
     [
@@ -106,7 +103,6 @@ def test_whatever_the_network_does_each_task_runs_and_ends_once(
     assert min(proxy.hits[fault.name] for fault in faults) >= 10
 
 
-@pytest.mark.long
 def test_what_a_submit_says_of_its_tasks_is_true_even_in_outages(
     seaweed: S3Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -124,7 +120,6 @@ def test_what_a_submit_says_of_its_tasks_is_true_even_in_outages(
     assert traffic.refused + len(traffic.unclear) >= 3
 
 
-@pytest.mark.long
 def test_a_server_that_is_killed_twice_meanwhile_loses_no_task(
     mortal: ServerProcess, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -140,7 +135,6 @@ def test_a_server_that_is_killed_twice_meanwhile_loses_no_task(
     assert [line for line in told(caplog) if "Traceback" in line or "botocore." in line] == []
 
 
-@pytest.mark.long
 def test_a_worker_that_was_cut_off_for_longer_than_its_lease_goes_on_by_itself(
     mortal: ServerProcess, caplog: pytest.LogCaptureFixture
 ) -> None:

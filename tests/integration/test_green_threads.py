@@ -6,8 +6,6 @@ import sys
 
 import pytest
 
-pytestmark = pytest.mark.long
-
 PATCH = {
     "gevent": "from gevent import monkey; monkey.patch_all({})",
     "eventlet": "import eventlet; eventlet.monkey_patch({})",

@@ -73,8 +73,8 @@ def python(*arguments, cwd, **env):
     ("flags", "isolate"),
     [
         pytest.param([], "", id="worker"),
-        pytest.param(["--processes", "1"], "", id="supervised", marks=pytest.mark.long),
-        pytest.param([], "yes", id="isolated", marks=pytest.mark.long),
+        pytest.param(["--processes", "1"], "", id="supervised"),
+        pytest.param([], "yes", id="isolated"),
     ],
 )
 def test_the_objects_of_a_handler_are_closed_deleted_and_finalized(tmp_path, flags, isolate):
@@ -91,7 +91,6 @@ def test_the_objects_of_a_handler_are_closed_deleted_and_finalized(tmp_path, fla
     assert (tmp_path / "finalized").exists()
 
 
-@pytest.mark.long
 def test_a_queue_and_a_worker_can_be_used_after_the_main_thread_has_ended(tmp_path, seaweed):
     env = seaweed.env | {"BUQUET_URL": seaweed.url(new_prefix())}
 

@@ -28,8 +28,6 @@ from buquet.testing import FakeClock
 from tests.docs.reading import ROOT, blocks
 from tests.support.s3_servers import new_prefix
 
-pytestmark = pytest.mark.long
-
 EXAMPLE = ROOT / "examples" / "lambda"
 RESOURCES = yaml.load((EXAMPLE / "template.yaml").read_text(), yaml.BaseLoader)["Resources"]
 FUNCTION = RESOURCES["Worker"]["Properties"]

@@ -6,7 +6,6 @@ import subprocess
 import sys
 from collections import Counter
 
-import pytest
 from attrs import evolve
 
 from scripts.bench.fleet import fleet_on, traffic
@@ -14,7 +13,6 @@ from scripts.bench.s3_proxy import wire_to
 from scripts.bench.s3_site import Site
 
 
-@pytest.mark.long
 def test_only_what_could_not_have_run_expires(seaweed):
     chance = random.Random(1)
     with wire_to(seaweed.endpoint) as wire:

@@ -50,7 +50,6 @@ class Site:
 
 
 @pytest.mark.heavy
-@pytest.mark.timeout(600)
 def test_a_site_moves_and_moves_back_under_traffic(seaweed, tmp_path):
     shutil.copy(Path(__file__).with_name("shop") / "moving.py", tmp_path)
     urls = [f"sqlite:///{tmp_path}/old.db", seaweed.url(), f"sqlite:///{tmp_path}/new.db"]

@@ -54,7 +54,6 @@ def queue(environment: dict[str, str]) -> Iterator[Queue]:
 # --- stopping
 
 
-@pytest.mark.long
 def test_a_task_that_outlasts_the_grace_period_is_released_at_once(
     environment: dict[str, str], queue: Queue
 ) -> None:
@@ -73,7 +72,6 @@ def test_a_task_that_outlasts_the_grace_period_is_released_at_once(
     assert queue.get(task.id).output == 7
 
 
-@pytest.mark.long
 def test_a_worker_that_was_held_beyond_its_lease_changes_nothing_of_what_another_did(
     environment: dict[str, str], queue: Queue
 ) -> None:
@@ -101,7 +99,6 @@ def test_a_worker_that_was_held_beyond_its_lease_changes_nothing_of_what_another
 # --- a supervisor
 
 
-@pytest.mark.long
 def test_a_task_that_takes_its_process_down_fails_alone(
     environment: dict[str, str], queue: Queue
 ) -> None:
@@ -119,7 +116,6 @@ def test_a_task_that_takes_its_process_down_fails_alone(
     assert "exited with code 9; another will replace it in 0.5 s." in told
 
 
-@pytest.mark.long
 def test_processes_stop_when_their_supervisor_is_killed(
     environment: dict[str, str], queue: Queue
 ) -> None:
@@ -135,7 +131,6 @@ def test_processes_stop_when_their_supervisor_is_killed(
     assert queue.get(task.id).status is TaskStatus.COMPLETED
 
 
-@pytest.mark.long
 def test_processes_that_leave_after_some_tasks_are_replaced_until_nothing_is_due(
     environment: dict[str, str], queue: Queue
 ) -> None:
@@ -149,7 +144,6 @@ def test_processes_that_leave_after_some_tasks_are_replaced_until_nothing_is_due
     assert sorted(ran_by.values()) == [1, 2]
 
 
-@pytest.mark.long
 def test_a_successor_runs_tasks_beside_a_lingering_process_and_a_stop_ends_both(environment, queue):
     long = queue.submit("note", WAITING)
     arguments = ("--processes=1", "--max-tasks=1", "--grace=0s", "--lease=60s", "--metrics-port=0")
@@ -172,7 +166,6 @@ def test_a_successor_runs_tasks_beside_a_lingering_process_and_a_stop_ends_both(
     assert queue.get(long.id).status == "pending"
 
 
-@pytest.mark.long
 def test_the_health_file_is_as_old_as_that_of_the_process_that_is_worst(
     environment: dict[str, str], tmp_path: Path
 ) -> None:
@@ -240,7 +233,7 @@ def test_forked_children_with_the_worker_of_their_parent_are_two_workers(
 
 @pytest.mark.parametrize(
     "more",
-    [[], pytest.param(["--processes=1"], marks=pytest.mark.long)],
+    [[], ["--processes=1"]],
     ids=["alone", "supervisor"],
 )
 def test_process_1_takes_signals_and_reaps_what_handlers_left_behind(

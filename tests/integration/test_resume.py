@@ -76,7 +76,6 @@ class Import:
         self.next_step -= 1
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("on", ["sqlite", heavy("seaweed")])
 def test_an_import_skips_no_step_and_repeats_only_what_it_must(tmp_path, request, monkeypatch, on):
     (tmp_path / "app.py").write_text(APP)

@@ -37,7 +37,6 @@ def join(context):
 WORKER = "worker = Worker(connect(), tasks, lease=timedelta(seconds=12))"
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("on", [heavy("sqlite"), "seaweed"])
 def test_no_limit_is_exceeded_and_the_slots_of_the_dead_come_free(tmp_path, request, on):
     (tmp_path / "app.py").write_text(APP + WORKER)

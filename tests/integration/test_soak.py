@@ -11,7 +11,6 @@ from scripts.soak import Settings, soak
 from tests.support.s3_servers import S3Server
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("store", ["sqlite", pytest.param("seaweedfs", marks=pytest.mark.heavy)])
 def test_no_task_is_lost_or_ends_twice_whatever_is_done_to_the_workers(
     request: pytest.FixtureRequest, tmp_path: Path, store: str

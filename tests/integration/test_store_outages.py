@@ -63,7 +63,6 @@ def count_live_workers(queue):
 
 
 @pytest.mark.heavy
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize("fault", FAULTS)
 def test_an_outage_of_the_bucket_and_a_sweep_repeat_no_task(seaweed, environment, fault):
     is_down = threading.Event()

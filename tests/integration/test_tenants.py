@@ -20,7 +20,6 @@ worker = Worker(connect(), declare({fair!r}))
 
 
 @pytest.mark.heavy
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize("fair", ["tenant", None])
 def test_slow_imports_starve_no_mails(tmp_path, fair):
     (tmp_path / "shop.py").write_text(APP.format(fair=fair))

@@ -23,8 +23,6 @@ from tests.support.processes import await_true
 from tests.support.proxy import Proxy
 from tests.support.s3_servers import missing, run_minio
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
-
 MAKE = ["make", "--old-file=.venv/.ready", f"BIN={Path(sys.executable).parent}", "test-bucket"]
 
 

@@ -36,7 +36,6 @@ def run_a_task(queue, *, burst=False):
     assert queue.get(task.id).status == "completed"
 
 
-@pytest.mark.long
 def test_versions_on_minio_are_noticed_under_the_policy_of_the_manual(tmp_path, caplog):
     if reason := missing("minio"):
         pytest.skip(reason)
@@ -67,7 +66,6 @@ def test_versions_on_minio_are_noticed_under_the_policy_of_the_manual(tmp_path, 
             assert (found["versions"], found["lifecycle"]) == ("ok", "ok")
 
 
-@pytest.mark.long
 def test_doctor_fails_if_seaweedfs_hides_keys_behind_delete_markers(seaweed, caplog):
     server = evolve(seaweed, bucket=new_prefix())
     assert server.make_bucket()

@@ -28,8 +28,6 @@ from tests.support.marks import heavy
 from tests.support.processes import REPO, await_true, is_gone
 from tests.support.s3_servers import free_ports
 
-pytestmark = pytest.mark.long
-
 
 class Host(NamedTuple):
     command: str

@@ -69,10 +69,7 @@ CASES = [
         for case in product(LEFTOVERS, MODES)
     ),
     # These wait out the limits that users get, one for each limit.
-    *(
-        pytest.param(each, "alone", "real", marks=pytest.mark.long)
-        for each in ("thread", "hook", "stderr")
-    ),
+    *((each, "alone", "real") for each in ("thread", "hook", "stderr")),
 ]
 
 

@@ -127,6 +127,7 @@ def test_a_group_that_is_signalled_while_the_supervisor_passes_it_on_keeps_its_g
     assert "Stopping at once" not in told
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "mode", [[], pytest.param(["--processes=1"], marks=pytest.mark.long)], ids=str
 )
@@ -166,6 +167,7 @@ os.execv(sys.executable, [sys.executable, "-m", "buquet", "worker", "looping:wor
 """
 
 
+@pytest.mark.long
 def test_a_worker_ignores_sighup_under_nohup_but_hears_a_blocked_and_redirected_sigterm(
     environment: dict[str, str], folder: Path, queue: Queue
 ) -> None:
@@ -198,6 +200,7 @@ HURRY = {"HURRY": "1"}
 """Shortens the five seconds that a worker has after a second signal."""
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("hook", "mode", "limit"),
     [
@@ -229,6 +232,7 @@ def test_a_second_signal_ends_a_worker_whose_hook_hangs(
     assert re.search(r"did not exit on its own\. Blocked by: .*jobs\.py:\d+ \(hang\)", told)
 
 
+@pytest.mark.long
 def test_a_third_signal_ends_a_worker_at_once(environment: dict[str, str], folder: Path) -> None:
     with running(environment, folder, HANG="on_startup", PATIENT="1") as process:
         read_until(process, "hanging")
@@ -319,6 +323,7 @@ def test_a_handler_that_closes_stdout_fails_no_worker_unless_json_is_asked_for(
 # --- its surroundings
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "mode",
     [["--burst"], pytest.param(["--burst", "--processes=1"], marks=pytest.mark.long)],

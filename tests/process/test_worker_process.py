@@ -58,6 +58,7 @@ def test_the_url_of_the_command_is_that_of_connect_in_the_module(
         assert other.get(task.id).status is TaskStatus.COMPLETED
 
 
+@pytest.mark.long
 def test_a_worker_finishes_its_task_when_it_is_asked_to_stop(
     environment: dict[str, str], queue: Queue, worker_module: str, tmp_path: Path
 ) -> None:
@@ -180,6 +181,7 @@ def test_a_full_sweep_finds_tasks_that_are_not_in_the_index(cli: Cli, queue: Que
 # --- sweeper
 
 
+@pytest.mark.long
 def test_a_sweeper_sweeps_and_plans_at_once_serves_metrics_and_stops_when_asked_to(
     environment: dict[str, str], queue: Queue, tmp_path: Path
 ) -> None:

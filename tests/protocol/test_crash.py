@@ -44,6 +44,7 @@ def points(make: Callable[[], Scene]) -> list[Callable[[FaultyStore], None]]:
     ]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("act", SCENES)
 def test_dying_at_any_call_loses_no_task_ends_none_twice_and_leaves_no_stray_entry(
     act: str, record_property: Callable[[str, object], None]

@@ -13,7 +13,7 @@ from tests.support.proxy import Proxy
 from tests.support.s3_servers import S3Server
 
 
-@pytest.fixture(params=["moto", pytest.param("seaweed", marks=pytest.mark.long)])
+@pytest.fixture(params=["moto", "seaweed"])
 def proxy(
     request: pytest.FixtureRequest, proxy_for: Callable[[S3Server], Proxy]
 ) -> Iterator[Proxy]:

@@ -137,6 +137,7 @@ def test_a_task_is_never_both_cancelled_and_run() -> None:
         assert not (refused and found.status is TaskStatus.CANCELLED)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("kind", "size"),
     [("memory", 100), ("sqlite", 100), pytest.param("moto", 24, marks=pytest.mark.long)],
@@ -246,6 +247,7 @@ class HourOff(SystemClock):
         return super().now() + self._skew
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("hours", [1, pytest.param(-1, marks=pytest.mark.long)])
 def test_a_machine_whose_clock_is_an_hour_off_is_like_any_other(
     hours: int, moto: S3Server, caplog: pytest.LogCaptureFixture
@@ -280,6 +282,7 @@ def test_a_machine_whose_clock_is_an_hour_off_is_like_any_other(
         each.close()
 
 
+@pytest.mark.long
 def test_two_workers_and_a_sweeper_tell_once_of_a_task_that_expired() -> None:
     for _ in range(ROUNDS):
         world = World()

@@ -242,6 +242,7 @@ RECORD = 1
 """The PUT that precedes a bulk delete of entries."""
 
 
+@pytest.mark.long
 def test_claiming_and_finishing_a_batch_of_one_takes_two_puts_and_a_get(meter: Meter) -> None:
     for number in range(20):
         meter.queue.submit("job", number)
@@ -255,6 +256,7 @@ def test_claiming_and_finishing_a_batch_of_one_takes_two_puts_and_a_get(meter: M
     assert counted["delete"] <= 1 + 20 / 10
 
 
+@pytest.mark.long
 def test_claiming_and_finishing_short_tasks_in_batches_takes_a_tenth_of_a_put(
     live_meter: Meter, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -380,6 +382,7 @@ def test_looking_at_a_task_takes_one_get(meter: Meter) -> None:
         assert counted == {"get": 1}
 
 
+@pytest.mark.long
 def test_many_threads_throw_no_connection_away(
     moto: S3Server, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -448,6 +451,7 @@ def dollars_a_month(calls: Counter[str], *, minutes: int) -> float:
     return price * 30 * 24 * 60 / minutes
 
 
+@pytest.mark.long
 def test_an_idle_worker_with_ten_schedules_costs_at_most_a_fifth_of_a_dollar_more() -> None:
     calls = idle(minutes=5, sweep_interval=timedelta(minutes=1), schedules=10)
 
@@ -471,6 +475,7 @@ def test_pausing_and_resuming_take_a_get_and_a_put_each(meter: Meter) -> None:
         assert counted == {"get": 1, "put": 1}
 
 
+@pytest.mark.long
 def test_filters_cost_a_list_no_request_more(meter: Meter) -> None:
     meter.queue.submit_many([("job", number) for number in range(6)], batch_size=2, max_retries=0)
     work(meter.worker(lambda input: 1 / 0))

@@ -16,8 +16,6 @@ from tests.support.helpers import World
 from tests.support.processes import await_true
 from tests.support.s3_servers import new_prefix
 
-pytestmark = pytest.mark.long
-
 ACTS = """
 import json, random, sys, threading
 from collections import Counter

@@ -45,7 +45,6 @@ def queue(seaweed, environment):
         yield queue
 
 
-@pytest.mark.long
 def test_lists_sweeps_prunes_and_copies_of_0_6_work_beside_a_journal(queue, environment, tmp_path):
     def run(*arguments):
         command = [sys.executable, "-m", "buquet", *arguments]
@@ -68,7 +67,6 @@ def test_lists_sweeps_prunes_and_copies_of_0_6_work_beside_a_journal(queue, envi
         assert {task.id for task in copy.list()} == ids
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("stop", ["terminate", "kill"])
 def test_a_list_has_the_tasks_of_a_worker_of_0_6(queue, environment, tmp_path, stop):
     since = queue.now()

@@ -65,7 +65,6 @@ def python(tmp_path):
     return run
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("on", ["sqlite", heavy("seaweed")])
 def test_a_mixed_fleet_runs_each_task_once(versions, python, tmp_path, request, on):
     (old, new), options = versions, {}
@@ -97,7 +96,6 @@ def test_a_mixed_fleet_runs_each_task_once(versions, python, tmp_path, request, 
     assert json.loads(python(old, "-c", read).stdout) == [task.output for task in of_old]
 
 
-@pytest.mark.long
 def test_old_housekeeping_changes_nothing_of_format_3(versions, python, tmp_path):
     store = SqliteStore(tmp_path / "queue.db", clock=FakeClock(datetime.now(UTC) - timedelta(9)))
 
@@ -132,7 +130,6 @@ queue.get("{done.id}")
     assert "needs buquet 0.2" in ran.stderr.splitlines()[-1]
 
 
-@pytest.mark.long
 def test_a_worker_of_0_6_runs_the_tasks_of_tenants_by_age_and_keeps_their_labels(versions, python):
     _, new = versions
     old = new | {"PYTHONPATH": str(released_package("390e16cd"))}
@@ -191,7 +188,6 @@ def test_optional_fields_of_a_key_do_not_keep_a_task_from_running():
     assert world.ready() == []
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("unique", [None, "new", "old"])
 def test_an_old_worker_never_starts_a_task_that_waits_or_is_limited(versions, python, unique):
     old, new = versions
@@ -247,7 +243,6 @@ def submit():
 """
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("on", ["sqlite", heavy("seaweed")])
 def test_workers_of_0_2_and_new_ones_share_limits(python, tmp_path, request, on):
     (tmp_path / "app.py").write_text(LIMITED_APP)
@@ -294,7 +289,6 @@ worker.task("send", queue_name="mail")(lambda input: None)
 """
 
 
-@pytest.mark.long
 def test_0_3_ignores_and_keeps_the_pause_of_a_named_queue(versions, python, tmp_path):
     (tmp_path / "app.py").write_text(NAMED)
     new = versions[1]

@@ -24,7 +24,6 @@ def test_the_first_release_gets_a_large_payload_or_an_error(queue, old, monkeypa
     assert queue.get(task_id).apart.keys() == {"input", "output"}
 
 
-@pytest.mark.long
 def test_a_release_refuses_a_batch_while_it_has_a_follow_up(queue, old):
     task_id = old("d3d177b", "queue.submit('save', 1, unique='page').id")
     status = f"queue.get({task_id!r}).status"
@@ -42,7 +41,6 @@ def test_a_release_refuses_a_batch_while_it_has_a_follow_up(queue, old):
     assert seen[1] == "completed"
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("commit", ["d3d177b", "93a8907c"])
 def test_a_release_reads_and_changes_pauses_beside_cancel_notes(queue, old, commit):
     queue.pause("mail")

@@ -55,7 +55,6 @@ def wait():
 """
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("on", ["sqlite", "seaweed"])
 @pytest.mark.parametrize("order", [1, -1], ids=["upgrade", "way back"])
 def test_a_killed_workers_tasks_end_once_on_the_other_version(tmp_path, request, on, order):

@@ -2,12 +2,9 @@
 
 import json
 
-import pytest
-
 from tests.released.code import record, released_package
 
 
-@pytest.mark.long
 def test_values_fare_as_in_0_4_and_take_fewer_calls(monkeypatch):
     monkeypatch.setenv("PYTHONHASHSEED", "0")  # an error names the first faulty item of a set
     old = json.loads(record("record_values", released_package("93a8907c")))

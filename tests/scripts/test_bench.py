@@ -37,7 +37,6 @@ def bench(monkeypatch: pytest.MonkeyPatch) -> Bench:
 
 
 @pytest.mark.heavy
-@pytest.mark.timeout(600)  # half a minute of CPU time, on cores that others share
 def test_a_group_is_measured_and_stdout_holds_json_alone(
     bench: Bench, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -55,7 +54,6 @@ def test_a_group_is_measured_and_stdout_holds_json_alone(
     assert [each["how"] for each in time["beside"]] == ["among 100", "among many"]
 
 
-@pytest.mark.long
 def test_a_site_does_all_its_tasks_and_gives_each_figure() -> None:
     ours = evolve(ourselves()[0], program="run_site.py", arguments=("buquet",))
 
@@ -64,7 +62,6 @@ def test_a_site_does_all_its_tasks_and_gives_each_figure() -> None:
     assert all(figures[name] > 0 for name in site.FIGURES)
 
 
-@pytest.mark.long
 def test_tasks_of_a_higher_priority_all_start_and_give_their_waits() -> None:
     ours = urgent.buquet("--backlog=900", "--takes=0.3", "--settling=0", urgent.PRIORITY)
 
@@ -74,7 +71,6 @@ def test_tasks_of_a_higher_priority_all_start_and_give_their_waits() -> None:
     assert figures["cpu"] > 0
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("options", "met"),
     [
@@ -90,7 +86,6 @@ def test_only_a_task_that_starts_has_met_its_deadline(options: list[str], met: i
     assert (figures["met"], figures["bulk"]) == (met, 0)
 
 
-@pytest.mark.long
 def test_list_of_expired_tasks_accounts_for_all_that_an_overloaded_worker_did_not_run() -> None:
     figures = overload.buquet("--seconds=1", "--ttl=1").run(400)
 

@@ -21,7 +21,7 @@ from tests.support.s3_servers import missing
 
 DELAY = 0.02
 
-pytestmark = [pytest.mark.long, pytest.mark.skipif(bool(missing("weed")), reason=missing("weed"))]
+pytestmark = pytest.mark.skipif(bool(missing("weed")), reason=missing("weed"))
 
 
 @pytest.fixture(scope="module")

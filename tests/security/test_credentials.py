@@ -61,6 +61,7 @@ def test_an_endpoint_with_a_password_is_refused_and_its_password_not_shown(
     assert KEY not in str(refused.value)
 
 
+@pytest.mark.long
 def test_a_refusal_of_the_store_shows_no_credentials(
     moto: S3Server, caplog: pytest.LogCaptureFixture
 ) -> None:

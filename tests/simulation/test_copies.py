@@ -7,6 +7,8 @@ from buquet.core import copies, keys
 from tests.simulation.copies import run_copies
 from tests.simulation.witness import Violation
 
+pytestmark = pytest.mark.long
+
 FAMILIES = ("seed", "features")
 
 
@@ -16,7 +18,7 @@ FAMILIES = ("seed", "features")
     [
         (0, 1, 149),
         pytest.param(range(2, 25), marks=pytest.mark.long),
-        pytest.param(range(25, 500), marks=[pytest.mark.heavy, pytest.mark.timeout(1800)]),
+        pytest.param(range(25, 500), marks=pytest.mark.heavy),
     ],
     ids=str,
 )
@@ -76,7 +78,6 @@ def any_later_task_displaces(patch):
     patch.setattr(copies, "_may_have_displaced", has_later_task)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("plant", "family", "message"),
     [

@@ -89,6 +89,7 @@ def test_a_module_that_is_imported_meanwhile_does_not_keep_a_fault(tmp_path, mon
     assert latecomer.KEPT_WRITE_IDS == ledger.KEPT_WRITE_IDS == before
 
 
+@pytest.mark.long
 def test_a_run_is_the_same_after_a_fault_as_before():
     name = "a result wakes nobody"
     before = run_seed(SEEDS[name], "features")

@@ -166,6 +166,7 @@ def test_what_once_broke_a_guarantee_no_longer_does(path: Path) -> None:
     assert run(Plan.from_json(path.read_text())).violation is None
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("seed", "hash_seed"),
     [

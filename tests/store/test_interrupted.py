@@ -14,6 +14,8 @@ from buquet.store.sqlite import SqliteStore
 from buquet.store.sqlite.pool import Connection
 from tests.support.helpers import at_call
 
+pytestmark = pytest.mark.long
+
 DEADLINE = 30.0
 
 AT_EACH_LINE = """

@@ -135,6 +135,7 @@ def test_a_url_is_shown_without_credentials(url, shown):
     assert redacted(url) == shown
 
 
+@pytest.mark.long
 def test_a_built_in_url_reads_no_entry_points(tmp_path):
     code = """
 import importlib.metadata, buquet
@@ -230,6 +231,7 @@ class Server(BucketStore):
         return self.memory.get(key) if self.client == os.getpid() else Stored(b"other", "1")
 
 
+@pytest.mark.long
 def test_the_kit_finds_a_client_that_is_shared_with_a_fork_unless_the_base_makes_it():
     class Careless(Server):
         client = os.getpid()

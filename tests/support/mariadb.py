@@ -12,16 +12,16 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
-import pymysql
 import pytest
 from django.db import connections
-
-pymysql.install_as_MySQLdb()  # Django's own choice, mysqlclient, needs a compiler
 
 
 @contextmanager
 def running_mariadb() -> Iterator[None]:
     """A server that listens on a socket in a folder, and is the database `mariadb` of the site."""
+    import pymysql  # `make test` imports this module, but doesn't install the driver.
+
+    pymysql.install_as_MySQLdb()  # Django's own choice, mysqlclient, needs a compiler
     program = shutil.which("mariadbd", path=f"{os.environ['PATH']}:/usr/sbin")
     if not program:
         pytest.skip("There is no MariaDB: install Debian's package mariadb-server.")
@@ -56,7 +56,9 @@ def running_mariadb() -> Iterator[None]:
                 server.kill()
 
 
-def _connect(server: subprocess.Popen[bytes], path: str) -> pymysql.Connection:
+def _connect(server: subprocess.Popen[bytes], path: str):
+    import pymysql
+
     deadline = time.monotonic() + 60
     while server.poll() is None and time.monotonic() < deadline:
         with suppress(OSError), socket.socket(socket.AF_UNIX) as probe:

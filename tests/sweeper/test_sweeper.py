@@ -145,6 +145,7 @@ def test_late_tasks_far_behind_the_oldest_thousand_are_met(
     assert queue.get(late.id).status is TaskStatus.EXPIRED
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["memory", pytest.param("sqlite", marks=pytest.mark.long)])
 def test_parallel_sweeps_over_five_hundred_share_them(
     kind: str, world: World, request: pytest.FixtureRequest
@@ -269,6 +270,7 @@ def test_a_worker_that_dies_after_a_sweep_has_looked_is_found_out_by_the_next(
 # --- what a sweep costs
 
 
+@pytest.mark.long
 def test_pages_of_tasks_for_later_and_of_ended_ones_cost_a_sweep_nothing(
     world: World, queue: Queue, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -52,6 +52,7 @@ def test_a_test_that_waits_for_a_task_which_nobody_runs_fails_and_says_what_to_d
         buquet_queue.wait(task.id, timeout=60)
 
 
+@pytest.mark.long
 def test_the_plugin_does_not_slow_down_test_runs_that_do_not_use_it() -> None:
     code = "import sys, buquet.testing.plugin; print('boto3' in sys.modules, 'rich' in sys.modules)"
     told = subprocess.check_output([sys.executable, "-c", code], text=True)

@@ -47,7 +47,6 @@ def test_a_type_checker_finds_each_mistake_and_nothing_else() -> None:
     assert {(name, int(number), code) for name, number, code in reported} == wrong()
 
 
-@pytest.mark.long
 def test_pyright_finds_the_same_mistakes() -> None:
     program = shutil.which("pyright")
     if program is None:

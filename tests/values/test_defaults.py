@@ -129,6 +129,7 @@ def test_a_prepared_input_may_be_edited(tasks):
     assert function.received[0].model_dump(exclude_unset=True) == {"active": False}
 
 
+@pytest.mark.long
 def test_a_large_input_leaves_its_batch_small(tasks, monkeypatch):
     function, patches = echo(tasks, list[Patch]), Random(1).choices([SET, UNSET], k=2000)
 

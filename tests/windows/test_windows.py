@@ -11,7 +11,7 @@ from buquet.cli.commands import FUNCTION_PATH_BY_COMMAND
 from buquet.process.stopping import SIGNAL_DEBOUNCE_SECONDS
 from tests.docs.reading import ROOT, blocks
 
-pytestmark = [pytest.mark.long, pytest.mark.windows, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.windows
 
 BUQUET = ("-m", "buquet")
 WORKER = (*BUQUET, "worker", "app:worker")

@@ -70,6 +70,7 @@ def test_it_raises_the_error_of_a_startup_hook(worker):
         worker.start()
 
 
+@pytest.mark.long
 def test_it_raises_if_no_child_can_start(worker):
     worker.task("isolated", isolate=True)(lambda _: None)
 
@@ -269,9 +270,8 @@ def program(request, tmp_path):
     return run
 
 
-@pytest.mark.parametrize(
-    "program", ["sqlite", pytest.param("seaweed", marks=pytest.mark.long)], indirect=True
-)
+@pytest.mark.long
+@pytest.mark.parametrize("program", ["sqlite", "seaweed"], indirect=True)
 def test_running_tasks_finish_when_the_program_ends(program):
     assert program("begin('plain', 'isolated', 'in_executor')") == ["completed"] * 3
 

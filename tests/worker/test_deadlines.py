@@ -122,6 +122,7 @@ def test_a_window_is_kept_from_both_sides(world: World) -> None:
     assert queue.get(window.id).status is TaskStatus.EXPIRED
 
 
+@pytest.mark.long
 def test_a_thousand_tasks_that_came_too_late_are_counted_and_not_called(world: World) -> None:
     queue = world.queue()
     queue.submit_many([("ok", number) for number in range(1000)], ttl_seconds=1)

@@ -24,6 +24,7 @@ def batch_writes(store: FaultyStore) -> int:
     return sum(call.op == "put" and call.key.startswith("tasks/") for call in store.calls)
 
 
+@pytest.mark.long
 def test_a_single_thread_writes_the_results_of_short_tasks_together() -> None:
     store = FaultyStore(MemoryStore())
     queue = Queue(store)

@@ -85,6 +85,7 @@ class LongWork:
         return Counter(call.op for call in self.store.calls[before:] if call.key != CONTROL)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("batches", [2, pytest.param(10, marks=pytest.mark.long)])
 def test_many_long_tasks_take_no_more_puts_than_one_task(batches: int) -> None:
     with LongWork(1) as one, LongWork(100 * batches) as many:
@@ -98,6 +99,7 @@ def test_many_long_tasks_take_no_more_puts_than_one_task(batches: int) -> None:
         assert crowd["get"] == 3 * minutes * batches
 
 
+@pytest.mark.long
 def test_a_cancel_request_is_seen_within_a_heartbeat_among_several_batches() -> None:
     with LongWork(200) as work:
         chosen = sorted(work.contexts)[167]
@@ -112,6 +114,7 @@ def test_a_cancel_request_is_seen_within_a_heartbeat_among_several_batches() -> 
         assert told == [chosen]
 
 
+@pytest.mark.long
 def test_parking_takes_two_puts_a_batch_every_nine_minutes() -> None:
     with LongWork(200) as work:
         work.pass_time(seconds=PARK_AFTER_RUNNING_FOR.total_seconds())

@@ -42,6 +42,7 @@ def calls(store: FaultyStore) -> Counter[str]:
     return Counter(call.op for call in store.calls)
 
 
+@pytest.mark.long
 def test_a_live_task_behind_two_pages_of_expired_ones_runs_at_once() -> None:
     world = World()
     world.queue().submit_many(
@@ -93,6 +94,7 @@ def test_expired_batches_of_many_cost_three_requests_each() -> None:
     assert calls(store)["put"] <= 2 * batches
 
 
+@pytest.mark.long
 def test_ten_pages_of_tasks_for_tomorrow_cost_an_idle_poll_one_request() -> None:
     world = World()
     world.queue().submit_many(
@@ -183,6 +185,7 @@ def test_an_old_task_that_another_worker_runs_hides_no_others_behind_a_backlog()
     assert world.runs == [own.id]
 
 
+@pytest.mark.long
 def test_finished_and_future_work_costs_a_poll_and_a_sweep_nothing() -> None:
     clock = FakeClock()
     memory = MemoryStore(clock)
@@ -205,6 +208,7 @@ def test_finished_and_future_work_costs_a_poll_and_a_sweep_nothing() -> None:
     assert len(list(queue.list("completed"))) == 150
 
 
+@pytest.mark.long
 def test_a_backlog_that_is_always_full_starves_nobody() -> None:
     world = World()
     hot = world.queue(seed=5)

@@ -185,6 +185,7 @@ print(queue.get(task.id).result())
 """
 
 
+@pytest.mark.long
 def test_a_handler_can_end_the_processes_of_its_pool() -> None:
     command = [sys.executable, "-W", "ignore", "-c", CHILDREN]
     with subprocess.Popen(command, stdout=subprocess.PIPE, start_new_session=True) as process:
@@ -217,6 +218,7 @@ worker.run()
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("occasion", "number"),
     [

@@ -449,6 +449,7 @@ def test_a_redirect_by_a_proxy_ends_neither_the_heartbeat_nor_the_polls(
     assert polls.left == 0
 
 
+@pytest.mark.long
 def test_a_result_outlasts_a_week_of_outage(world, store, caplog):
     caplog.set_level("ERROR", "buquet")
     task = world.queue().submit("job", 1)
@@ -467,6 +468,7 @@ def test_a_result_outlasts_a_week_of_outage(world, store, caplog):
     assert world.queue().get(task.id).output == "done"
 
 
+@pytest.mark.long
 def test_after_a_year_of_idling_a_poll_comes_as_soon_as_ever(world, store):
     run, _ = claim_all(worker_on(world, store))
 
@@ -481,6 +483,7 @@ def test_after_a_year_of_idling_a_poll_comes_as_soon_as_ever(world, store):
     assert run.dispatcher.next(block=False).entry.batch_id == task.id
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("options", [{}, {"limit": Limit("one", concurrency=1)}])
 @pytest.mark.parametrize("is_applied", [False, True])
 def test_a_drain_that_returns_after_a_failed_request_has_run_every_task(options, is_applied):

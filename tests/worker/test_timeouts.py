@@ -289,6 +289,7 @@ def test_a_worker_with_too_many_stuck_threads_gives_up(
     gate.set()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("count", [200, pytest.param(800, marks=pytest.mark.long)])
 def test_short_tasks_never_meet_the_timeout_of_another(queue: Queue, count: int) -> None:
     worker = Worker(queue, threads=4, check=False)

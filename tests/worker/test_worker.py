@@ -627,6 +627,7 @@ assert begun.wait(30)
 """
 
 
+@pytest.mark.long
 def test_an_interpreter_that_exits_during_a_task_shows_no_traceback(
     tmp_path: Path,
 ) -> None:
@@ -646,6 +647,7 @@ print(queue.get(task.id).status)
 """
 
 
+@pytest.mark.long
 def test_a_worker_runs_where_there_is_no_fork_and_no_alarm(tmp_path: Path) -> None:
     assert run_python(WITHOUT_FORK_AND_ALARM, tmp_path) == (0, "completed\n", "")
 

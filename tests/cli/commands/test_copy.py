@@ -61,6 +61,7 @@ def test_it_says_that_the_copy_is_paused(cli, queue, url, backup):
     assert "Paused: email." in cli("copy", url, backup).stderr
 
 
+@pytest.mark.long
 def test_a_dry_run_gives_the_price_of_the_requests(cli, queue, url, moto, monkeypatch):
     for number in range(10):
         queue.submit("email", number)

@@ -11,9 +11,12 @@ from http.client import HTTPConnection
 from socket import create_server
 from typing import Any
 
+import pytest
+
 from buquet import Queue
 
 
+@pytest.mark.long
 def test_it_prints_a_link_that_opens_the_dashboard_until_it_is_interrupted(
     environment: dict[str, str], queue: Queue
 ) -> None:

@@ -27,6 +27,7 @@ def short(monkeypatch: pytest.MonkeyPatch) -> list[Scene]:
     return kept
 
 
+@pytest.mark.long
 def test_the_whole_demo_ends_as_it_says_within_80_columns_and_logs_nothing(
     environment: dict[str, str], caplog: pytest.LogCaptureFixture
 ) -> None:

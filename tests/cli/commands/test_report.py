@@ -111,6 +111,7 @@ def flattened(report: dict[str, Any]) -> Counter[Any]:
     return +sums
 
 
+@pytest.mark.long
 @for_examples(60, plans=PLANS, filters=FILTERS, on_sqlite=st.booleans())
 def test_a_report_agrees_with_a_count_over_the_list(
     plans: list[dict[str, Any]], filters: list[str], on_sqlite: bool
@@ -174,6 +175,7 @@ def test_a_terminal_gets_a_paragraph_for_each_type(environment: dict[str, str]) 
     assert max(map(len, shown(40))) <= 40
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("week")
 def test_a_pipe_gets_the_type_on_each_line(cli: Callable[..., Any], queue: Queue) -> None:
     lines = cli("report").stdout.splitlines()
@@ -188,6 +190,7 @@ def test_a_pipe_gets_the_type_on_each_line(cli: Callable[..., Any], queue: Queue
     assert cli("report", "7d").exit_code == 2
 
 
+@pytest.mark.long
 def test_a_long_read_of_a_bucket_says_its_cost_first(monkeypatch: pytest.MonkeyPatch) -> None:
     store = FaultyStore(LargeQueue.of(FakeClock().now(), ready=600).in_memory())
     notes = []

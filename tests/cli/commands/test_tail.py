@@ -48,6 +48,7 @@ def test_filters_hold_for_changes(cli: Cli, queue: Queue) -> None:
     }
 
 
+@pytest.mark.long
 def test_changes_appear_while_it_runs_and_a_signal_ends_it(
     environment: dict[str, str], queue: Queue
 ) -> None:
@@ -68,6 +69,7 @@ def test_changes_appear_while_it_runs_and_a_signal_ends_it(
     assert (created.split("\t")[2], cancelled.split("\t")[2]) == ("pending", "cancelled")
 
 
+@pytest.mark.long
 def test_no_minute_has_more_requests_than_its_share(
     moto: S3Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -6,6 +6,7 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
+import pytest
 from rich.cells import cell_len
 
 from buquet import Queue
@@ -45,6 +46,7 @@ def test_it_shows_how_many_tasks_have_ended_in_the_last_minutes(queue: Queue) ->
     assert "last 5 minutes: 30 completed, 3 failed, 0 expired" in lines
 
 
+@pytest.mark.long
 def test_q_ends_it_and_gives_the_terminal_back(environment: dict[str, str], queue: Queue) -> None:
     queue.submit("mail")
     main, side = pty.openpty()

@@ -222,6 +222,7 @@ def test_a_worker_whose_threads_are_stuck_has_its_own_exit_code() -> None:
     assert exit_code_of(TooManyLostThreads(3)) == 6
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "number", [signal.SIGTERM, pytest.param(signal.SIGINT, marks=pytest.mark.long)]
 )
@@ -265,6 +266,7 @@ def ask(queue: Queue) -> Any:
     return queue.wait(queue.submit("ask").id, timeout=30).output
 
 
+@pytest.mark.long
 def test_a_worker_restarts_when_its_source_changes(
     environment: dict[str, str], queue: Queue, tmp_path: Path
 ) -> None:

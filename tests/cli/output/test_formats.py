@@ -103,6 +103,7 @@ def test_a_pipe_gets_plain_lines_with_tabs_and_whole_fields(
     ]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("unbuffered", ["", pytest.param("1", marks=pytest.mark.long)])
 def test_a_reader_that_leaves_early_is_no_error(
     environment: dict[str, str], queue: Queue, unbuffered: str
@@ -127,6 +128,7 @@ def test_a_reader_that_leaves_early_is_no_error(
     assert code in (0, 141)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("line", "code", "told"),
     [

@@ -164,6 +164,7 @@ def test_a_resubmit_without_an_answer_is_reported_with_the_id_of_the_new_task() 
     assert error.task_ids != (task.id,)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("are_named", [False, pytest.param(True, marks=pytest.mark.long)])
 def test_resubmitting_again_after_an_outage_repeats_at_most_what_was_under_way(
     are_named: bool,

@@ -136,6 +136,7 @@ def test_what_had_ended_is_no_part_of_the_report_on_a_type(world: World) -> None
     assert queue.cancel_by_type("ok") == CancelReport(cancelled=(second.id,))
 
 
+@pytest.mark.long
 def test_a_type_is_found_by_the_keys_alone(world: World) -> None:
     queue = world.queue()
     queue.submit_many([("email", number) for number in range(500)], batch_size=1)

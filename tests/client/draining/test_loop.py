@@ -350,6 +350,7 @@ def test_a_drain_does_not_read_a_batch_again_for_each_task():
     assert sum(call.op == "get" for call in store.calls) <= 5
 
 
+@pytest.mark.long
 def test_a_backlog_under_a_rate_costs_a_drain_few_requests_for_each_task():
     store = FaultyStore(MemoryStore(FakeClock()))
     queue = Queue(store)

@@ -29,6 +29,8 @@ from tests.dashboard.browser import ids_on, open_page
 from tests.support.bucket import Bucket, assert_same_tasks
 from tests.support.helpers import PAGE, shrink_pages
 
+pytestmark = pytest.mark.long
+
 HOUR = timedelta(hours=1)
 DAY = timedelta(days=1)
 FINAL = ["completed", "failed", "cancelled", "expired", "archived"]
@@ -118,7 +120,6 @@ def assert_same_requests(ask):
     ],
     ids=str,
 )
-@pytest.mark.long
 def test_the_last_fifty_take_the_same_requests_at_any_age(filters):
     assert assert_same_requests(lambda bucket: bucket.assert_list(limit=50, **filters)) <= 200
 
@@ -136,14 +137,12 @@ def test_the_last_fifty_take_the_same_requests_at_any_age(filters):
     ],
     ids=str,
 )
-@pytest.mark.long
 def test_a_filter_with_since_takes_the_same_requests_at_any_age(filters):
     assert_same_requests(
         lambda bucket: bucket.assert_list(since=bucket.clock.now() - DAY, **filters)
     )
 
 
-@pytest.mark.long
 def test_a_report_of_a_day_takes_the_same_requests_at_any_age():
     def report(bucket):
         queue, now = bucket.queue(), bucket.clock.now()
@@ -164,7 +163,6 @@ def test_a_report_of_a_day_takes_the_same_requests_at_any_age():
     ("query", "filters"),
     [("", {}), ("?status=completed", {"status": "completed"}), ("?type=sms", {"task_type": "sms"})],
 )
-@pytest.mark.long
 def test_the_lists_of_the_dashboard_take_the_same_requests_at_any_age(query, filters):
     def open_list(bucket):
         queue = bucket.queue()
@@ -194,7 +192,6 @@ def after_repeats(minutes):
     return bucket
 
 
-@pytest.mark.long
 @pytest.mark.usefixtures("is_small")
 @pytest.mark.parametrize("filters", [{}, {"status": "completed"}, {"task_type": "mail"}], ids=str)
 def test_ten_times_the_past_changes_add_few_requests(filters):
@@ -204,13 +201,11 @@ def test_ten_times_the_past_changes_add_few_requests(filters):
         assert requests[1] <= requests[0] + 3
 
 
-@pytest.mark.long
 @pytest.mark.usefixtures("is_small")
 def test_past_changes_leave_the_first_page_of_the_dashboard_full():
     assert len(ids_on(open_page(after_repeats(150).queue(), "/tasks?status=completed"))) == 50
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("is_small", ["small bucket"], indirect=True)
 @pytest.mark.usefixtures("is_small")
 def test_in_a_small_bucket_a_list_takes_few_requests_more_than_without_a_journal(bucket):
@@ -263,7 +258,6 @@ def changes_since(bucket, since):
     ]
 
 
-@pytest.mark.long
 def test_tail_takes_the_same_requests_at_any_age():
     def tail(bucket):
         queue, since = bucket.queue(), bucket.clock.now() - 3 * HOUR

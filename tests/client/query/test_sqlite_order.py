@@ -53,6 +53,7 @@ def ids_of(queue: Queue, **filters: Any) -> list[str]:
     return [task.id for task in queue.list(**filters)]
 
 
+@pytest.mark.long
 def test_a_new_failure_is_first_although_older_ones_have_keys_that_ran_since(file: Queue) -> None:
     failed = [run(file, "sync", "fail", unique=str(key)) for key in range(120)]
     failed.append(run(file, "sync", "fail"))
@@ -100,6 +101,7 @@ def test_pending_tasks_of_partly_ended_batches_are_in_order(file: Queue) -> None
     assert ids_of(file, status="pending") == [second.id for _, second in reversed(pairs)]
 
 
+@pytest.mark.long
 def test_the_marks_of_dependents_do_not_change_the_order(file: Queue) -> None:
     completed = [run(file, "mail", "pass") for _ in range(60)]
     for task_id in reversed(completed):
@@ -136,6 +138,7 @@ def in_pairs(queue: Queue, number: int) -> list[str]:
     return ids[::-1]
 
 
+@pytest.mark.long
 def test_a_long_list_holds_few_tasks_in_memory(
     file: Queue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -152,6 +155,7 @@ def test_a_long_list_holds_few_tasks_in_memory(
     assert [task.id for task in tasks] == ids[100:]
 
 
+@pytest.mark.long
 def test_a_task_that_changes_during_a_list_is_listed_once(file: Queue) -> None:
     ids = in_pairs(file, 100)
     listed = []

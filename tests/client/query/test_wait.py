@@ -245,5 +245,6 @@ def test_on_sqlite_an_end_is_seen_within_50_ms(monkeypatch: pytest.MonkeyPatch, 
     assert len(pauses) < 200
 
 
+@pytest.mark.long
 def test_on_sqlite_many_tasks_are_read_less_often(monkeypatch: pytest.MonkeyPatch) -> None:
     assert len(pauses_of_a_wait(monkeypatch, tasks=200, seconds=4)) < 40

@@ -349,6 +349,7 @@ def test_eager_retries_in_a_test_case_end_with_the_error_of_the_database(site, h
 # --- outages
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("hangs", [False, True], ids=["refuses", "hangs"])
 def test_a_transaction_waits_once_for_a_store_that_is_down(site, hangs, monkeypatch, caplog):
     for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_EC2_METADATA_DISABLED"):
@@ -509,6 +510,7 @@ def hanging_database():
             del connections["hangs"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("database", ["sqlite"], indirect=True)
 def test_a_database_that_hangs_holds_up_no_other(site, monkeypatch, caplog):
     monkeypatch.setattr(backlog, "POLL_SECONDS", 0.02)
@@ -536,6 +538,7 @@ def leave_rows(site, calls):
         return [site.submit(input, **options) for input, options in calls]
 
 
+@pytest.mark.long
 def test_a_relay_submits_eight_rows_at_a_time_or_more(site):
     """A row takes four requests. At 50 ms each, that makes 40 rows a second."""
     leave_rows(site, [(number, {"unique": bool(number % 2)}) for number in range(33)])
@@ -733,7 +736,6 @@ def race_relays(site, package):
 
 
 @pytest.mark.long
-@pytest.mark.timeout(600)  # each row waits for the disk
 @pytest.mark.parametrize(
     "database", ["sqlite", pytest.param("postgres", marks=pytest.mark.heavy)], indirect=True
 )

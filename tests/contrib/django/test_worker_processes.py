@@ -11,6 +11,8 @@ import pytest
 
 from buquet import connect
 
+pytestmark = pytest.mark.long
+
 SETTINGS = """
 from pathlib import Path
 BASE_DIR = Path(__file__).parent
@@ -37,7 +39,6 @@ def wait():
 """
 
 
-@pytest.mark.long
 def test_a_change_of_the_source_restarts_the_worker_and_releases_its_tasks(tmp_path: Path) -> None:
     (tmp_path / "settings.py").write_text(SETTINGS)
     (tmp_path / "shop").mkdir()
@@ -70,7 +71,6 @@ def test_a_change_of_the_source_restarts_the_worker_and_releases_its_tasks(tmp_p
         assert events[:4] == ["created", "claimed", "released", "claimed"]
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("apps", ["", "INSTALLED_APPS = INSTALLED_APPS[:2]"], ids=["all", "ours"])
 def test_manage_py_checks_the_settings_of_a_site_that_has_imported_no_tasks(tmp_path, apps) -> None:
     (tmp_path / "shop.py").touch()
@@ -88,7 +88,6 @@ def test_manage_py_checks_the_settings_of_a_site_that_has_imported_no_tasks(tmp_
     assert "Did you mean 'max_retries'?" in run.stderr
 
 
-@pytest.mark.long
 def test_without_the_settings_of_a_site_a_worker_says_what_to_do(tmp_path: Path) -> None:
     run = subprocess.run(
         [sys.executable, "-m", "buquet", "worker", "buquet.contrib.django.worker:worker"],
@@ -104,7 +103,6 @@ def test_without_the_settings_of_a_site_a_worker_says_what_to_do(tmp_path: Path)
     assert "DJANGO_SETTINGS_MODULE" in run.stderr
 
 
-@pytest.mark.long
 def test_the_processes_of_a_worker_serve_the_queue_names_that_it_was_given() -> None:
     run = subprocess.run(
         [sys.executable, "-m", "django", "buquet_worker", "--processes=1", "--queue-name=post"],
@@ -137,7 +135,6 @@ note.submit()
 """
 
 
-@pytest.mark.long
 def test_what_django_writes_to_stderr_itself_is_not_logged_twice(tmp_path: Path) -> None:
     (tmp_path / "work.py").write_text(WORKER)
 
@@ -153,7 +150,6 @@ def test_what_django_writes_to_stderr_itself_is_not_logged_twice(tmp_path: Path)
     assert run.stderr.count("noted") == 1
 
 
-@pytest.mark.long
 def test_the_processes_of_a_worker_serve_the_store_of_the_site_whatever_the_shell_uses(
     tmp_path: Path,
 ) -> None:
@@ -243,7 +239,6 @@ def log_of_call_command(site: Path, keywords: str) -> str:
     return run.stderr
 
 
-@pytest.mark.long
 def test_the_keywords_of_call_command_reach_a_supervised_worker(tmp_path: Path) -> None:
     log = log_of_call_command(
         tmp_path,
@@ -255,7 +250,6 @@ def test_the_keywords_of_call_command_reach_a_supervised_worker(tmp_path: Path) 
     assert "with 7 threads" in log
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     "keywords",
     [
@@ -288,7 +282,6 @@ async def wait():
 OWN_STORE = MISSPELT.replace('"max_retrys": 3', '"url": "sqlite:///own.db"')
 
 
-@pytest.mark.long
 def test_a_worker_ends_at_once_though_a_coroutine_does_not(tmp_path: Path) -> None:
     (tmp_path / "settings.py").write_text(SETTINGS + OWN_STORE)
     (tmp_path / "shop").mkdir()

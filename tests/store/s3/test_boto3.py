@@ -99,6 +99,7 @@ with mock_aws():
 """
 
 
+@pytest.mark.long
 def test_moto_can_stand_in_for_aws_in_the_same_process() -> None:
     done = subprocess.run(  # in a process of its own, since it resets the server of other tests
         [sys.executable, "-c", MOCKED],

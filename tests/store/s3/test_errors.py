@@ -86,6 +86,7 @@ OF_CREDENTIALS = [FileNotFoundError(2, "no token"), RuntimeError("expired"), Att
 """What the credential providers of botocore let through."""
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("act", EVERY)
 def test_no_exception_of_boto_gets_out(act: str) -> None:
     of_boto = all_errors_of_boto()

@@ -159,6 +159,7 @@ def test_a_users_own_client_is_left_alone(server, loads):
     assert len(loads) == 2
 
 
+@pytest.mark.long
 def test_a_client_with_other_internals_is_left_alone():
     client = SimpleNamespace()
 

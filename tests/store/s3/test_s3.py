@@ -161,7 +161,7 @@ def test_threads_that_look_in_the_wrong_region_at_once_all_find_the_right_one() 
 # Answers that do not come
 
 
-@pytest.mark.parametrize("server", ["moto", pytest.param("seaweed", marks=pytest.mark.long)])
+@pytest.mark.parametrize("server", ["moto", "seaweed"])
 def test_a_write_whose_answer_is_dropped_is_unclear_and_stored(
     server: str, request: pytest.FixtureRequest, proxy_for: Callable[[S3Server], Proxy]
 ) -> None:
@@ -439,6 +439,7 @@ def test_what_the_caller_does_with_its_own_client_is_not_counted(moto: S3Server)
     mine.close()
 
 
+@pytest.mark.long
 def test_a_store_that_is_let_go_leaves_nothing_on_the_client_of_the_caller(moto: S3Server) -> None:
     mine = moto.client()
     store = S3Store(moto.bucket, "mine", client=mine)
@@ -483,6 +484,7 @@ def test_fifty_threads_may_use_a_new_store_at_the_same_moment(moto: S3Server) ->
     store.close()
 
 
+@pytest.mark.long
 def test_the_pool_has_a_connection_for_every_thread(
     moto: S3Server, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -544,6 +546,7 @@ def test_parent_and_forked_children_each_have_their_own_client(
     assert (done.returncode, done.stderr) == (0, "")
 
 
+@pytest.mark.long
 def test_boto3_is_imported_on_first_use_and_pytest_never() -> None:
     script = (
         "import sys, buquet.store, buquet.store.s3.store, buquet.testing.faults;"

@@ -14,6 +14,8 @@ import pytest
 from buquet.store.s3 import S3Store
 from buquet.testing import FakeClock
 
+pytestmark = pytest.mark.long
+
 HEAD = "HTTP/1.1 {}\r\nServer: any\r\nDate: Thu, 01 Jan 2026 23:59:59 GMT\r\n"
 TIME = datetime(2026, 1, 1, 23, 59, 59, tzinfo=UTC)
 NO_KEY = b"<Error><Code>NoSuchKey</Code><Message>No.</Message></Error>"

@@ -44,10 +44,12 @@ def old(tmp_path):
     return fill(tmp_path / "queue.db")
 
 
+@pytest.mark.long
 def test_a_new_file_is_compact(tmp_path):
     assert overhead(fill(tmp_path / "queue.db")) < 2
 
 
+@pytest.mark.long
 def test_an_old_file_is_converted_only_on_request_and_while_nobody_uses_it(old):
     query(old, "CREATE VIEW own AS SELECT * FROM buquet_objects ORDER BY key")
     before, url = rows(old), f"sqlite:///{old}"
@@ -66,6 +68,7 @@ def test_an_old_file_is_converted_only_on_request_and_while_nobody_uses_it(old):
     assert query(old, "PRAGMA journal_mode") == [("wal",)]
 
 
+@pytest.mark.long
 def test_a_killed_conversion_loses_nothing_and_can_be_repeated(old):
     before = rows(old)
     for statement, steps in (("DROP", 1), ("INSERT", 500), ("VACUUM", 200)):
@@ -86,6 +89,7 @@ def test_the_file_of_another_program_is_refused(tmp_path):
         compact(tmp_path / "app.db")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "commit", [RELEASES[0], *(pytest.param(each, marks=pytest.mark.long) for each in RELEASES[1:])]
 )

@@ -17,6 +17,8 @@ from tests.released import RELEASES
 from tests.released.code import released_package
 from tests.store.sqlite.files import RELEASED, fill, python, query, rows
 
+pytestmark = pytest.mark.long
+
 KILLED = """
 import os, sqlite3, sys
 from pathlib import Path
@@ -53,7 +55,6 @@ def steps_of(ask, queue):
     return len(steps)
 
 
-@pytest.mark.long
 def test_ten_times_the_history_takes_at_most_twice_the_steps_and_the_index_changes_no_answer(
     histories,
 ):
@@ -135,7 +136,6 @@ def test_a_kill_or_a_full_disk_during_the_build_loses_nothing(old, caplog):
     assert (query(old, "PRAGMA integrity_check"), has_index(old)) == ([("ok",)], True)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("commit", RELEASES)
 def test_a_release_goes_on_with_its_file_once_that_has_the_index(tmp_path, commit):
     path = tmp_path / "queue.db"

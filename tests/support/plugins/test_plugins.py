@@ -1,11 +1,14 @@
 """The plugins, each tried on a small test run."""
 
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+
+pytestmark = pytest.mark.long
 
 ROOT = Path(__file__).parents[3]
 
@@ -108,3 +111,12 @@ def test_skips_fail_a_strict_run(strict: str, summary: str, tmp_path: Path) -> N
     shell = f'STRICT_SKIPS={strict} "$@" --continue-on-collection-errors'
 
     assert f"\n{summary} in " in run("skips", SKIPS, tmp_path, shell)
+
+
+def test_durations_include_the_cpu_time_of_child_processes(tmp_path):
+    child = "import time\nwhile time.process_time() < 0.3: pass"
+    code = f"import subprocess, sys\ndef test(): subprocess.run([sys.executable, '-c', {child!r}])"
+
+    report = run("cpu_times", code, tmp_path, '"$@" --durations=1')
+
+    assert float(re.search(r"by file.*\n +(\S+) s  test_it.py", report)[1]) >= 0.3

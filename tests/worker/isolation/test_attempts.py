@@ -31,6 +31,7 @@ def test_one_child_runs_task_after_task_and_logs_to_the_workers_handlers(
     ] * 2
 
 
+@pytest.mark.long
 def test_arguments_are_converted_and_dependencies_are_read_in_the_child(
     queue: Queue, worker: Worker
 ) -> None:
@@ -44,6 +45,7 @@ def test_arguments_are_converted_and_dependencies_are_read_in_the_child(
     assert queue.history(newer.id)[-1].event == "deferred"
 
 
+@pytest.mark.long
 def test_errors_end_as_in_a_thread(
     queue: Queue, worker: Worker, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -68,6 +70,7 @@ def test_errors_end_as_in_a_thread(
     assert "ValueError: the cause" in caplog.text
 
 
+@pytest.mark.long
 def test_middleware_and_submits(queue: Queue, worker: Worker) -> None:
     worker.middleware(app.set_tenant)
     task = app.chain.using(headers={"tenant": "north"}).submit()
@@ -76,6 +79,7 @@ def test_middleware_and_submits(queue: Queue, worker: Worker) -> None:
         assert [queue.wait(each, timeout=30).result() for each in followers] == ["north", 1]
 
 
+@pytest.mark.long
 def test_a_handler_reports_progress_and_learns_of_a_cancel_and_of_a_lost_lease(
     queue: Queue, worker: Worker
 ) -> None:
@@ -96,6 +100,7 @@ def test_a_handler_reports_progress_and_learns_of_a_cancel_and_of_a_lost_lease(
     assert [each.id for each in told] == [task.id]
 
 
+@pytest.mark.long
 def test_what_a_startup_hook_starts_lasts_as_long_as_the_child(
     queue: Queue, worker: Worker
 ) -> None:

@@ -3,6 +3,10 @@
 import subprocess
 import sys
 
+import pytest
+
+pytestmark = pytest.mark.long
+
 SITE = """
 import os, threading
 from buquet import Worker, connect

@@ -16,6 +16,7 @@ def work(worker: Worker, is_isolated: bool) -> None:
         worker.drain()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_isolated", [False, True])
 def test_classes_that_pickle_cannot_carry(queue: Queue, is_isolated: bool) -> None:
     worker, seen = Worker(queue, errors.tasks, threads=1), {}

@@ -14,6 +14,8 @@ from tests.support.helpers import at_work, wait_until
 from tests.support.processes import as_process_1, end, worker_process
 from tests.worker.isolation import app
 
+pytestmark = pytest.mark.long
+
 TARGET = "tests.worker.isolation.app:worker"
 
 KILLS = int(os.environ.get("KILLS", "20"))
@@ -95,7 +97,6 @@ def test_a_cancel_is_raised_in_a_handler_that_does_not_look_for_it(queue, worker
         assert (app.notes("cleaned"), app.running(app.notes("pids"))) == ([1], [])
 
 
-@pytest.mark.long
 def test_a_lost_child_is_replaced_at_once_and_its_start_holds_up_no_expiry_or_cancel(queue, worker):
     worker.on_startup(app.start_slowly)
     app.misbehave.submit("segfault")
@@ -111,7 +112,6 @@ def test_a_lost_child_is_replaced_at_once_and_its_start_holds_up_no_expiry_or_ca
     assert (late.expiry_reason, late.attempt, late.started_at) == ("slow start", 0, None)
 
 
-@pytest.mark.long
 def test_a_stop_does_not_wait_for_a_child_that_is_still_starting(queue, worker, monkeypatch):
     monkeypatch.setattr(children, "CHILD_SHUTDOWN_HOOKS_SECONDS", 170)
     worker.on_startup(app.start_slowly)
@@ -121,7 +121,6 @@ def test_a_stop_does_not_wait_for_a_child_that_is_still_starting(queue, worker, 
     assert not app.running(app.notes("children"))
 
 
-@pytest.mark.long
 @needs_waitid
 def test_a_child_that_dies_while_idle_costs_no_attempt(queue: Queue, worker: Worker) -> None:
     with at_work(worker):
@@ -131,7 +130,6 @@ def test_a_child_that_dies_while_idle_costs_no_attempt(queue: Queue, worker: Wor
         assert queue.wait(app.pid.submit().id, timeout=30).attempt == 1
 
 
-@pytest.mark.long
 @needs_waitid
 def test_a_result_is_read_even_if_its_child_has_died(
     queue: Queue, worker: Worker, monkeypatch: pytest.MonkeyPatch
@@ -180,7 +178,6 @@ def test_all_processes_end_with_a_killed_worker(queue: Queue) -> None:
         wait_until(lambda: not app.running(children + app.notes("pids")))
 
 
-@pytest.mark.long
 def test_signals_to_all_processes_leave_the_grace_period(queue: Queue) -> None:
     task = app.wait.submit()
     with worker_process(dict(os.environ), TARGET) as process:
@@ -195,8 +192,6 @@ def test_signals_to_all_processes_leave_the_grace_period(queue: Queue) -> None:
     assert (process.returncode, queue.get(task.id).result()) == (0, "done")
 
 
-@pytest.mark.long
-@pytest.mark.timeout(600)
 @pytest.mark.usefixtures("_impatient")
 def test_many_kills_leave_no_zombie_and_no_descriptor(queue: Queue) -> None:
     me = psutil.Process()
@@ -212,7 +207,6 @@ def test_many_kills_leave_no_zombie_and_no_descriptor(queue: Queue) -> None:
     wait_until(lambda: not app.running(app.notes("pids")))
 
 
-@pytest.mark.long
 def test_process_1_reaps_the_programs_that_it_kills(queue: Queue) -> None:
     unshare = as_process_1()
     task = app.misbehave.submit("fork and exit")

@@ -7,6 +7,8 @@ import pytest
 from buquet import Queue
 from tests.worker.isolation.scripts import python
 
+pytestmark = pytest.mark.long
+
 MANAGE = """
 import socket, sys
 from pathlib import Path

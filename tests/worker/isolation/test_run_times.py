@@ -2,8 +2,12 @@
 
 from datetime import timedelta
 
+import pytest
+
 from buquet import Worker
 from buquet.core import timing
+
+pytestmark = pytest.mark.long
 
 
 def take_an_hour(divisor, context):

@@ -14,6 +14,8 @@ from tests.support.processes import end, worker_process
 from tests.worker.isolation import app
 from tests.worker.isolation.scripts import python
 
+pytestmark = pytest.mark.long
+
 SCRIPT = """
 from buquet import Registry, Worker, connect
 
@@ -46,14 +48,12 @@ def test_a_script(queue: Queue, tmp_path: Path, command: str) -> None:
     assert task.last_traceback.endswith("\n__main__.Hopeless")
 
 
-@pytest.mark.long
 def test_a_script_without_a_main_block_is_not_run_twice(queue: Queue, tmp_path: Path) -> None:
     (tmp_path / "jobs.py").write_text(SCRIPT.replace('__name__ == "__main__"', "True"))
     assert "can't import the handler __main__.job" in python(tmp_path, "jobs.py", code=1)
     assert [(each.status, each.attempt) for each in queue.list()] == [("pending", 0)]
 
 
-@pytest.mark.long
 def test_a_supervised_child_logs_like_its_worker(queue: Queue) -> None:
     task = app.pid.submit()
     options = ("--burst", "--processes", "1", "--log-format", "json")
@@ -65,7 +65,6 @@ def test_a_supervised_child_logs_like_its_worker(queue: Queue) -> None:
     assert line["pid"] == queue.get(task.id).result() != serving["pid"]
 
 
-@pytest.mark.long
 def test_a_child_connects_with_the_same_options(
     moto_store: S3Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -90,7 +89,6 @@ def test_a_local_function_is_refused(queue: Queue, worker: Worker) -> None:
     assert not queue.workers()
 
 
-@pytest.mark.long
 def test_local_middleware_is_refused(worker: Worker) -> None:
     worker.middleware(lambda _: nullcontext())
     with pytest.raises(ConfigurationError, match="can't import the middleware"):
@@ -102,7 +100,6 @@ def test_a_queue_in_memory_is_refused() -> None:
         Worker(connect("memory:"), app.tasks).run(burst=True)
 
 
-@pytest.mark.long
 def test_a_task_waits_while_no_child_can_start(
     queue: Queue, worker: Worker, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
@@ -141,7 +138,6 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("command", ["shop.py", "-m flask --app shop buquet worker --burst"])
 def test_a_flask_app(queue: Queue, tmp_path: Path, command: str) -> None:
     (tmp_path / "shop.py").write_text(FLASK_APP)
@@ -193,7 +189,6 @@ call_command("buquet_worker", burst=True, threads=1)
 }
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     "command",
     [
@@ -215,7 +210,6 @@ def test_a_django_site(
     assert follower.result() == [queue.get(task.id).result(), "de", True]
 
 
-@pytest.mark.long
 def test_a_django_function_gives_up_on_a_class_made_at_run_time(
     queue: Queue, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -102,6 +102,7 @@ def test_on_sqlite_a_busy_worker_finds_a_priority_without_listing_the_backlog(tm
         assert keys.READY not in listings
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", [0, *(pytest.param(n, marks=pytest.mark.long) for n in (1, 2))])
 def test_a_worker_keeps_the_order_of_many_lanes_in_a_small_table(monkeypatch, seed):
     monkeypatch.setattr(table, "MAX_CANDIDATES", 12)

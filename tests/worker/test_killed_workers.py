@@ -16,7 +16,7 @@ from tests.support.s3_servers import S3Server
 TOTAL = 200
 
 
-@pytest.fixture(params=["sqlite", pytest.param("seaweed", marks=pytest.mark.long)])
+@pytest.fixture(params=["sqlite", "seaweed"])
 def environment(request: pytest.FixtureRequest, tmp_path: Path) -> dict[str, str]:
     """What a worker process finds in its environment: a store, and where to note its runs."""
     runs = tmp_path / "runs"
