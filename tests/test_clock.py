@@ -57,7 +57,7 @@ def test_on_macos_the_clock_is_read_that_goes_on_during_sleep() -> None:
     assert shown.strip() == b"7200"
 
 
-def test_before_any_answer_the_local_time_serves() -> None:
+def test_local_time_is_used_before_the_first_response() -> None:
     local = FakeClock()
     clock = StoreClock(local)
 
@@ -75,7 +75,7 @@ def test_one_answer_tells_the_time_to_within_a_second() -> None:
     assert abs(clock.now() - server.now()) <= timedelta(seconds=0.6)
 
 
-def test_after_an_answer_that_took_long_the_time_is_not_too_late() -> None:
+def test_slow_response_does_not_put_store_clock_far_ahead() -> None:
     server = Server(offset=1234.5)
     clock = StoreClock(server.local)
 
@@ -87,7 +87,7 @@ def test_after_an_answer_that_took_long_the_time_is_not_too_late() -> None:
     assert abs(clock.now() - server.now()) <= timedelta(seconds=0.6)
 
 
-def test_an_answer_for_whose_time_the_process_was_stopped_does_not_tell_the_time() -> None:
+def test_response_spanning_process_suspension_does_not_sync_clock() -> None:
     server = Server(offset=1234.5)
     clock = StoreClock(server.local)
 
@@ -105,7 +105,7 @@ def test_an_answer_for_whose_time_the_process_was_stopped_does_not_tell_the_time
         st.tuples(st.floats(0.001, 2), st.floats(0.001, 2), st.floats(0, 3)), min_size=1, max_size=9
     ),
 )
-def test_however_slow_the_answers_the_time_is_hardly_too_late_and_not_much_too_early(
+def test_clock_error_is_bounded_at_any_response_latency(
     offset: float, trips: list[tuple[float, float, float]]
 ) -> None:
     server = Server(offset)
@@ -125,7 +125,7 @@ def test_however_slow_the_answers_the_time_is_hardly_too_late_and_not_much_too_e
     offset=st.floats(-4000, 4000),
     trips=st.lists(st.tuples(st.floats(0, 2), st.floats(0, 2)), min_size=1, max_size=20),
 )
-def test_the_latest_that_it_may_be_is_never_before_the_stores_own_time(
+def test_upper_bound_is_never_before_store_time(
     offset: float, trips: list[tuple[float, float]]
 ) -> None:
     server = Server(offset)
@@ -140,9 +140,7 @@ def test_the_latest_that_it_may_be_is_never_before_the_stores_own_time(
 
 @pytest.mark.parametrize("drift", [5e-4, -5e-4])
 @pytest.mark.parametrize("pause", [0.97, 61.3, 3601.0])
-def test_a_clock_that_drifts_never_has_the_latest_before_the_stores_own_time(
-    drift: float, pause: float
-) -> None:
+def test_upper_bound_is_never_before_store_time_despite_drift(drift: float, pause: float) -> None:
     server = Server(offset=12.3)
     clock = StoreClock(server.local)
 
@@ -155,7 +153,7 @@ def test_a_clock_that_drifts_never_has_the_latest_before_the_stores_own_time(
         assert abs((clock.now() - server.now()).total_seconds()) <= 0.6 + abs(drift) * pause
 
 
-def test_many_answers_narrow_it_down_to_a_round_trip() -> None:
+def test_many_responses_narrow_clock_error_to_one_round_trip() -> None:
     server = Server(offset=-77.123)
     clock = StoreClock(server.local)
 
@@ -166,7 +164,7 @@ def test_many_answers_narrow_it_down_to_a_round_trip() -> None:
     assert abs(clock.now() - server.now()) <= timedelta(seconds=0.03)
 
 
-def test_a_slow_answer_does_not_widen_what_is_known() -> None:
+def test_slow_response_does_not_reduce_clock_accuracy() -> None:
     server = Server(offset=0)
     clock = StoreClock(server.local)
     for _ in range(40):
@@ -180,7 +178,7 @@ def test_a_slow_answer_does_not_widen_what_is_known() -> None:
 
 
 @pytest.mark.parametrize("jump", [-3600, -60, 5, 3600])
-def test_where_answers_contradict_each_other_the_latest_stands_alone(jump: float) -> None:
+def test_newest_response_wins_when_dates_contradict(jump: float) -> None:
     server = Server(offset=0)
     clock = StoreClock(server.local)
     server.answer(clock)

@@ -115,7 +115,7 @@ def test_each_process_of_a_worker_imports_its_part(python, queue, tmp_path):
 
 
 @pytest.mark.long
-def test_a_command_counts_for_the_scraper_of_a_shared_folder(python, queue, tmp_path):
+def test_command_writes_metrics_to_prometheus_multiproc_dir(python, queue, tmp_path):
     python("-m", "buquet", "submit", "--type", "job", PROMETHEUS_MULTIPROC_DIR=str(tmp_path))
 
     [counters] = tmp_path.glob("counter_*.db")
@@ -133,7 +133,7 @@ def test_a_command_counts_for_the_scraper_of_a_shared_folder(python, queue, tmp_
     ],
     ids=["star", "submodules", "pickle", "metrics"],
 )
-def test_a_program_finds_what_nobody_has_imported_yet(python, queue, program):
+def test_lazy_exports_are_loaded_on_first_use(python, queue, program):
     assert python("-c", program, stdin=pickle.dumps(queue.submit("job", 7)))
 
 

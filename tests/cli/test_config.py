@@ -43,7 +43,7 @@ def shown(command: Cli, *args: str, **more: Any) -> dict[str, Any]:
 
 
 @pytest.mark.long
-def test_flags_win_over_the_environment_and_that_over_the_file(
+def test_flags_override_environment_which_overrides_config_file(
     command: Cli, configured: Path
 ) -> None:
     env = {"BUQUET_URL": "sqlite:///variable.db"}
@@ -62,7 +62,7 @@ def test_each_option_can_be_set_in_the_environment(command: Cli, configured: Pat
 
 
 @pytest.mark.long
-def test_a_profile_is_put_over_the_other_settings(command: Cli, configured: Path) -> None:
+def test_profile_overrides_base_settings(command: Cli, configured: Path) -> None:
     by_flag = shown(command, "--profile", "production")
     by_variable = shown(command, env={"BUQUET_PROFILE": "production"})
 
@@ -107,7 +107,7 @@ def test_the_processes_of_a_worker_have_its_profile(
     assert "production.db with 32 threads" in result.stderr
 
 
-def test_a_queue_is_found_from_the_folder_of_the_file(
+def test_queue_path_is_relative_to_config_file(
     environment: dict[str, str], configured: Path, command: Cli
 ) -> None:
     folder = configured.parent / "src"
@@ -118,7 +118,7 @@ def test_a_queue_is_found_from_the_folder_of_the_file(
     assert list(folder.iterdir()) == []
 
 
-def test_a_limit_in_the_file_keeps_nobody_from_more(command: Cli, configured: Path) -> None:
+def test_configured_list_limit_does_not_apply_to_all_or_ids(command: Cli, configured: Path) -> None:
     configured.write_text(FILE + "[tool.buquet.list]\nlimit = 1\n")
     ids = {command("submit", "-t", "a").stdout.strip() for _ in range(2)}
 
@@ -129,7 +129,7 @@ def test_a_limit_in_the_file_keeps_nobody_from_more(command: Cli, configured: Pa
     assert listed("--all") == listed(*ids) == ids
 
 
-def test_all_faults_of_a_file_are_named_at_once_each_with_its_place(
+def test_all_config_errors_are_reported_together_with_locations(
     command: Cli, configured: Path
 ) -> None:
     configured.with_name("buquet.toml").write_text(
@@ -186,7 +186,7 @@ def test_sync_saves_schedules_of_the_file_beside_those_of_the_code(
     assert command("schedule", "sync").stdout.startswith("nightly\t@daily\t")
 
 
-def test_all_faults_of_schedules_are_named_at_once(command: Cli, configured: Path) -> None:
+def test_all_schedule_errors_are_reported_together(command: Cli, configured: Path) -> None:
     configured.with_name("buquet.toml").write_text(
         "[schedules]\n"
         'a = {type = "t", cron = "0 25 * * *"}\n'
@@ -235,7 +235,7 @@ def test_a_file_may_begin_with_a_byte_order_mark(command: Cli, configured: Path)
     assert shown(command)["url"] == ("sqlite:///shop.db", "pyproject.toml: url")
 
 
-def test_the_path_of_the_file_that_counts_is_shown(command: Cli, configured: Path) -> None:
+def test_config_path_prints_the_active_config_file(command: Cli, configured: Path) -> None:
     first = command("config", "path")
     configured.write_text("[project]\nname = 'shop'\n")
     second = command("config", "path")

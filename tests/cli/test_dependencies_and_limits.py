@@ -17,7 +17,7 @@ from buquet.testing import FaultyStore
 Cli = Callable[..., Any]
 
 
-def test_a_task_waits_for_what_was_typed_and_piped(cli: Cli, queue: Queue) -> None:
+def test_submit_takes_dependencies_from_arguments_and_stdin(cli: Cli, queue: Queue) -> None:
     one, two = queue.submit("fetch"), queue.submit("resize")
     given = ("--depends-on", one.id[:8], "--depends-on", "-")
     join = cli("submit", "-t", "zip", *given, input=two.id).stdout.strip()

@@ -67,7 +67,9 @@ def test_an_unknown_task_is_not_found(cli: Cli, queue: Queue, command: str) -> N
 
 
 @pytest.mark.parametrize("command", ["replay", "resubmit", "archive"])
-def test_what_the_status_does_not_allow_is_refused(cli: Cli, queue: Queue, command: str) -> None:
+def test_action_not_allowed_by_task_status_exits_with_4(
+    cli: Cli, queue: Queue, command: str
+) -> None:
     task = queue.submit("a")
 
     result = cli(command, task.id)
@@ -111,9 +113,7 @@ def test_a_path_that_is_too_long_for_the_system_is_reported_in_one_line(cli: Cli
     assert len(result.stderr.splitlines()) == 1
 
 
-def test_a_file_that_this_user_may_not_see_is_not_taken_for_a_new_one(
-    cli: Cli, queue: Queue, tmp_path: Path
-) -> None:
+def test_inaccessible_file_is_not_treated_as_new(cli: Cli, queue: Queue, tmp_path: Path) -> None:
     with shut_out(tmp_path / "theirs") as path:
         result = cli("list", "--url", f"sqlite:///{path}")
 
@@ -163,7 +163,7 @@ def test_debug_shows_where_an_error_comes_from(command: Cli) -> None:
     assert result.stderr.splitlines()[-1].startswith("buquet: There is no task")
 
 
-def test_an_unknown_command_is_a_matter_of_usage(cli: Cli) -> None:
+def test_unknown_command_is_a_usage_error(cli: Cli) -> None:
     result = cli("overtake")
 
     assert result.exit_code == 2
@@ -232,7 +232,7 @@ def test_a_task_whose_id_can_not_be_printed_is_named_on_stderr(
 
 
 @pytest.mark.parametrize("command", ["cancel", "archive", "resubmit", "archive --json"])
-def test_what_was_done_is_said_though_stdout_is_full(
+def test_changes_are_reported_on_stderr_when_stdout_is_full(
     with_full_stdout: Cli, queue: Queue, command: str
 ) -> None:
     task = queue.submit("a")
@@ -248,7 +248,7 @@ def test_what_was_done_is_said_though_stdout_is_full(
 
 
 @pytest.mark.parametrize("options", ["", " --json"])
-def test_what_was_cancelled_by_type_is_said_though_stdout_is_full(
+def test_cancel_by_type_is_reported_when_stdout_is_full(
     with_full_stdout: Cli, queue: Queue, options: str
 ) -> None:
     task = queue.submit("a")
@@ -357,7 +357,7 @@ def test_a_queue_in_memory_is_refused_since_it_ends_with_the_command(cli: Cli) -
         ("schedule add x -t a '0 3 * * *'", "'0 3 * * *'. Put the option name before it"),
     ],
 )
-def test_a_wrong_option_is_answered_with_the_right_one(cli: Cli, line: str, told: str) -> None:
+def test_wrong_option_suggests_the_right_one(cli: Cli, line: str, told: str) -> None:
     result = cli(*shlex.split(line))
 
     assert result.exit_code == 2

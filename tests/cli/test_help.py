@@ -30,9 +30,7 @@ def configurable_options(command: str) -> set[str]:
 
 
 @pytest.mark.parametrize("command", COMMANDS)
-def test_a_command_has_help_without_pythons_notation_and_a_place_in_the_docs(
-    cli: Cli, command: str
-) -> None:
+def test_command_is_documented_and_its_help_has_no_python_notation(cli: Cli, command: str) -> None:
     result = cli(command, "--help")
 
     assert result.exit_code == 0
@@ -93,7 +91,7 @@ def test_the_version_has_a_short_flag_too(cli: Cli, flag: str) -> None:
     assert cli(flag).stdout.startswith("buquet 0.")
 
 
-def test_who_wants_quiet_gets_no_notes_but_errors(cli: Cli, queue: Queue) -> None:
+def test_quiet_suppresses_notes_but_not_errors(cli: Cli, queue: Queue) -> None:
     queue.store.put("x", b"")  # so that there is a file
     for quiet in (("list", "-q"), ("--quiet", "list")):
         assert cli(*quiet).output == ""
@@ -133,7 +131,7 @@ def test_bash_zsh_and_fish_complete_commands_and_options(
 
 
 @pytest.mark.parametrize("command", COMMANDS)
-def test_a_wrong_value_is_refused_in_words_of_our_own(cli: Cli, command: str) -> None:
+def test_invalid_option_value_gets_a_buquet_error_message(cli: Cli, command: str) -> None:
     found = ALL[command].params
     checked = {"N", "DURATION", "TIME", "STATUS", "text|json"}
     for option in (each.opts[0] for each in found if each.metavar in checked):

@@ -51,7 +51,7 @@ def test_stats_and_top_group_by_queue_and_keep_functions_whole(environment, queu
     assert max(map(len, [*lines, *video])) <= 80
 
 
-def test_the_name_of_a_queue_is_not_taken_for_a_type(cli, queue, running):
+def test_queue_name_is_not_treated_as_a_task_type(cli, queue, running):
     refused = cli("pause", "mail")
     assert (refused.exit_code, queue.paused()) == (2, {})
     assert "buquet pause --queue-name mail" in refused.stderr

@@ -65,7 +65,7 @@ def test_tasks_are_chosen_by_when_they_changed_last(cli: Cli, queue: Queue, url:
     assert ids_in(cli("list", "--until", "2h")) == [old]
 
 
-def test_a_change_of_named_tasks_takes_no_limit(cli: Cli, queue: Queue) -> None:
+def test_limit_option_is_rejected_with_task_ids(cli: Cli, queue: Queue) -> None:
     task = queue.submit("a")
 
     result = cli("cancel", task.id, "--limit", "1")
@@ -77,7 +77,7 @@ def test_a_change_of_named_tasks_takes_no_limit(cli: Cli, queue: Queue) -> None:
 
 @pytest.mark.parametrize("command", ["cancel", "replay", "resubmit", "archive"])
 @pytest.mark.parametrize("given", [[], ["--limit", "5"], ["abcd", "--status", "failed"]], ids=str)
-def test_a_change_wants_either_ids_or_filters(
+def test_bulk_change_requires_either_ids_or_filters(
     cli: Cli, queue: Queue, command: str, given: list[str]
 ) -> None:
     task = queue.submit("a")
@@ -92,7 +92,7 @@ def test_a_change_wants_either_ids_or_filters(
 # --- changes by filter
 
 
-def test_a_change_by_filter_sums_up(cli: Cli, queue: Queue, failed: list[str]) -> None:
+def test_bulk_change_by_filter_prints_a_summary(cli: Cli, queue: Queue, failed: list[str]) -> None:
     result = cli("replay", "--error", "card")
 
     assert (result.exit_code, result.output) == (0, "2 tasks replayed.\n")
@@ -110,7 +110,7 @@ def test_a_change_by_filter_is_one_json_document(
     assert told == {"dry_run": False, "errors": {}}
 
 
-def test_a_limit_holds_for_changes_too(cli: Cli, queue: Queue, failed: list[str]) -> None:
+def test_limit_option_applies_to_bulk_changes(cli: Cli, queue: Queue, failed: list[str]) -> None:
     assert cli("archive", "-s", "failed", "-n", "2").stdout == "2 tasks archived.\n"
     assert len(list(queue.list("failed"))) == 1
 
@@ -128,7 +128,7 @@ def test_a_dry_run_changes_nothing(cli: Cli, queue: Queue, failed: list[str], co
     assert list(queue.list()) == before
 
 
-def test_resubmit_by_filter_archives_what_has_a_copy(
+def test_resubmit_by_filter_archives_the_originals(
     cli: Cli, queue: Queue, failed: list[str]
 ) -> None:
     first = cli("resubmit", "--status", "failed")
@@ -140,7 +140,7 @@ def test_resubmit_by_filter_archives_what_has_a_copy(
 
 
 @pytest.mark.parametrize("by_ids", [True, False])
-def test_copies_with_a_lower_priority_let_fresh_tasks_pass(
+def test_new_tasks_run_before_tasks_resubmitted_with_lower_priority(
     cli: Cli, queue: Queue, by_ids: bool
 ) -> None:
     old = [
@@ -211,7 +211,7 @@ def test_cancel_by_several_filters_tells_what_became_of_the_tasks(cli: Cli, queu
     assert queue.get(kept.id).status is TaskStatus.PENDING
 
 
-def test_an_interrupted_change_says_what_is_left_and_goes_on_when_given_again(
+def test_interrupted_bulk_change_reports_remainder_and_can_be_rerun(
     cli: Cli, queue: Queue, failed: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     import os

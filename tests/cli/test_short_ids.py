@@ -10,7 +10,7 @@ Cli = Callable[..., Any]
 
 
 @pytest.mark.parametrize("length", [4, 8, 9, 13, 20, 35, 36])
-def test_the_first_digits_of_an_id_do(cli: Cli, queue: Queue, length: int) -> None:
+def test_id_prefix_finds_the_task(cli: Cli, queue: Queue, length: int) -> None:
     task = queue.submit("a")
 
     result = cli("status", task.id[:length].upper())
@@ -18,7 +18,7 @@ def test_the_first_digits_of_an_id_do(cli: Cli, queue: Queue, length: int) -> No
     assert result.stdout.startswith(f"id: {task.id}\n")
 
 
-def test_digits_that_lead_to_a_batch_of_several_tasks_are_ambiguous(cli: Cli, queue: Queue) -> None:
+def test_id_prefix_of_multi_task_batch_is_ambiguous(cli: Cli, queue: Queue) -> None:
     tasks = queue.submit_many([("a", n) for n in range(3)])
 
     result = cli("cancel", tasks[1].id[:8])
@@ -39,7 +39,7 @@ def test_every_id_that_the_dashboard_shows_is_accepted(cli: Cli, queue: Queue) -
         assert queue.get(task.id).status is TaskStatus.CANCELLED
 
 
-def test_digits_that_begin_several_ids_are_ambiguous(cli: Cli, queue: Queue) -> None:
+def test_prefix_of_several_ids_is_ambiguous(cli: Cli, queue: Queue) -> None:
     for digits in ("aaaa1", "aaaa2"):
         queue.store.put(f"tasks/{digits}bcd-0000-4000-8000-000000000000.json", b"{}")
 
@@ -49,7 +49,7 @@ def test_digits_that_begin_several_ids_are_ambiguous(cli: Cli, queue: Queue) -> 
     assert "Type more digits" in result.stderr
 
 
-def test_a_word_that_is_no_id_leads_to_the_options_that_select_tasks(cli: Cli) -> None:
+def test_non_id_argument_suggests_filter_options(cli: Cli) -> None:
     result = cli("list", "failed")
 
     assert result.exit_code == 3

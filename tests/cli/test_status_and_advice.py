@@ -50,7 +50,7 @@ def test_status_names_the_shared_limit_that_a_task_waits_for(cli, queue):
     assert "status: pending\nwaits_for: the limit gpu (1 of 1 held)\n" in seen[0]
 
 
-def test_status_comes_before_a_long_input_with_the_limit_of_a_function(cli, environment, queue):
+def test_status_shows_wait_reason_first_and_truncates_long_input(cli, environment, queue):
     task = queue.submit("email", "x" * 5000)
     write_heartbeat(queue, held_back=("email",))
 
@@ -89,7 +89,7 @@ def test_a_forgotten_input_is_not_shown_as_null_or_as_damage(cli, queue, monkeyp
     assert "forgotten" in cli("status", task.id).stdout
 
 
-def test_a_type_with_a_module_is_not_doubted(cli, queue):
+def test_module_qualified_type_gets_no_spelling_suggestion(cli, queue):
     queue.submit("shop.send")
 
     assert "try:" not in cli("list", "--status", "failed", "--type", "shop.send").stderr

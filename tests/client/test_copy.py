@@ -99,7 +99,7 @@ def test_a_copy_has_the_same_tasks_keys_and_pauses_and_the_source_is_only_read(
     assert len(target.runs) == 6
 
 
-def test_a_dry_run_writes_nothing_and_foretells_the_copy(source, target, copy, monkeypatch):
+def test_dry_run_writes_nothing_and_predicts_the_copy(source, target, copy, monkeypatch):
     monkeypatch.setattr(passes, "REMOTE_THREADS", 1)  # two threads may both write a dependency
     fill(source)
     source.main.schedules.save("tick", "ok", every=timedelta(minutes=1))
@@ -236,7 +236,7 @@ def test_an_old_unfinished_task_of_the_target_keeps_its_key(source, target, copy
 
 
 @pytest.mark.parametrize("change", ["displaced", "pruned", "long history", "marked"])
-def test_the_direction_is_known_after_many_changes(source, target, copy, clock, change):
+def test_copy_detects_the_newer_side_after_many_changes(source, target, copy, clock, change):
     queue = source.main
     task = queue.submit("ok", unique="key")
     copy()
@@ -312,7 +312,7 @@ def test_pauses_and_schedules_follow_the_side_that_has_changed_them(source, targ
     assert report.conflicts == copy().conflicts == ["schedules/both.json"]
 
 
-def test_a_pause_ends_at_the_same_time_in_the_target_and_that_is_no_deletion(source, target, copy):
+def test_timed_pause_is_copied_and_ends_without_conflict(source, target, copy):
     source.main.pause("ok", duration=90)
     copy()
     assert target.main.paused() == source.main.paused() != {}
@@ -350,7 +350,7 @@ def test_of_two_changed_pauses_the_longer_wins(
     assert (target.main.paused(), report.conflicts) == (longer, [])
 
 
-def test_a_rate_goes_on_and_slots_and_workers_stay_behind(source, target, copy):
+def test_copy_includes_rate_limit_state_but_not_slots_or_workers(source, target, copy):
     def make_worker(side, handler):
         worker = Worker(side.main, check=False)
         worker.task("rare", limit=Limit("api", rate="1/h", concurrency=1))(handler)
@@ -423,7 +423,7 @@ def test_an_unclear_write_is_settled_by_reading(source, target, monkeypatch):
     assert target.tasks() == source.tasks()
 
 
-def test_damage_in_the_source_is_reported_and_spares_the_backup(source, target, copy):
+def test_corrupt_source_objects_are_reported_and_not_copied(source, target, copy):
     damaged = source.main.submit("ok", unique="key")
     source.main.schedules.save("nightly", "ok", cron="@yearly")
     copy()
@@ -517,7 +517,7 @@ def test_pruning_a_backup_stores_no_runs(source, target, copy, clock):
 
 
 @pytest.mark.parametrize("fate", ["completed", "pruned", "pending", "withdrawn"])
-def test_a_copy_mends_a_backup_that_has_planned_its_own_runs(source, target, copy, clock, fate):
+def test_copy_repairs_backup_that_planned_its_own_schedule_runs(source, target, copy, clock, fate):
     start = clock.now() + timedelta(minutes=5)
     source.main.schedules.save("tick", "ok", every=timedelta(days=7), starts_at=start)
     copy()
@@ -569,7 +569,7 @@ def test_a_run_that_the_source_may_not_have_made_stays_pending(source, target, c
     ("old_runs", "new_runs", "replays"),
     [(1, 1, 0), (1, 1, 5), (25, 1, 0), (25, 12, 0), (1, 12, 0), (10, 10, 5), (12, 30, 0)],
 )
-def test_a_new_queue_does_not_displace_an_unfinished_task_of_the_lost_one(
+def test_recreated_source_does_not_overwrite_unfinished_backup_task(
     source, target, copy, clock, old_runs, new_runs, replays
 ):
     for _ in range(old_runs):

@@ -155,7 +155,9 @@ def expire(site, queue, task):
         (expire, "expired", "expired"),
     ],
 )
-def test_every_way_to_end_reaches_dependents_at_once(site, queue, end, outcome, status, is_late):
+def test_every_final_status_propagates_to_dependents_immediately(
+    site, queue, end, outcome, status, is_late
+):
     slow = queue.submit("ok", "slow", delay=DAY)
     first = queue.submit("ok", "first", max_retries=0, ttl_seconds=100)
     if is_late:
@@ -173,7 +175,7 @@ def test_every_way_to_end_reaches_dependents_at_once(site, queue, end, outcome, 
     assert queue.get(tolerant.id).result() == [outcome]
 
 
-def test_its_own_deadline_and_due_time_hold(site, queue):
+def test_dependent_keeps_its_own_deadline_and_delay(site, queue):
     first = queue.submit("ok", 0, delay=timedelta(seconds=30))
     hasty = queue.submit("ok", 1, depends_on=first, ttl_seconds=10)
     queue.submit("ok", 2, depends_on=first, delay=DAY)
@@ -215,7 +217,7 @@ def test_a_task_that_its_batch_lacks_is_unknown(queue):
         queue.submit("ok", depends_on=missing)
 
 
-def test_a_cancel_runs_down_a_chain_longer_than_the_stack(site, queue):
+def test_cancellation_cascades_beyond_the_recursion_limit(site, queue):
     first, limit = chain(queue, 160)[0], sys.getrecursionlimit()
 
     sys.setrecursionlimit(len(traceback.extract_stack()) + 150)
@@ -234,7 +236,7 @@ def diamond(site, queue):
     return top, bottom
 
 
-def test_a_replay_revives_what_was_cancelled_because_of_a_task(site, queue):
+def test_replay_revives_cancelled_dependents(site, queue):
     top, bottom = diamond(site, queue)
     by_hand = queue.cancel(queue.submit("ok", 5, depends_on=top).id)
     fail(site, queue, top)
@@ -292,7 +294,7 @@ def test_newer_tasks_with_its_key_do_not_displace_a_dependency(site, queue):
 
 
 @pytest.mark.long
-def test_a_long_list_is_stored_apart_and_checked_in_portions(site, queue, monkeypatch):
+def test_long_dependency_list_is_stored_separately_and_checked_in_chunks(site, queue, monkeypatch):
     monkeypatch.setattr("buquet.core.dependencies.MAX_READS_PER_CHECK", 40)
     monkeypatch.setattr("buquet.ledger.payloads.MAX_INLINE_BYTES", 2000)
     parts = queue.submit_many([("ok", number) for number in range(100)], batch_size=2)
@@ -306,7 +308,7 @@ def test_a_long_list_is_stored_apart_and_checked_in_portions(site, queue, monkey
     assert queue.get(join.id).result() == ["failed", *["completed"] * 4]
 
 
-def test_joins_in_a_row_take_the_same_room_each(site, queue):
+def test_chained_joins_do_not_grow_in_stored_size(site, queue):
     sizes, level = [], []
     for _ in range(6):
         level = queue.submit_many([("ok", number) for number in range(10)], depends_on=level)

@@ -72,7 +72,7 @@ def test_however_a_task_ends_no_trace_of_its_input_stays(store, input):
 
 
 @SIZES
-def test_sqlite_keeps_such_an_input_out_of_the_pages_that_it_rearranges(sqlite_store, input):
+def test_sqlite_page_rebalancing_leaves_no_copy_of_forgotten_input(sqlite_store, input):
     for size in range(0, 4096, 128):
         Queue(sqlite_store).submit("ok", input + "x" * size, forget_input="ended")
     sqlite_store.close()
@@ -165,7 +165,7 @@ def test_a_registry_that_forgets_by_default_may_have_schedules():
     assert tasks.schedules["job"].input == {"days": 7}
 
 
-def test_an_input_that_is_forgotten_during_a_copy_is_no_damage(memory_store, monkeypatch):
+def test_input_forgotten_during_copy_is_not_reported_as_corruption(memory_store, monkeypatch):
     queue, target = Queue(memory_store), Queue(MemoryStore())
     task = queue.submit("ok", SECRET * 10_000, forget_input="ended")
     cancel_before_the_payload_is_read(monkeypatch, queue, task)

@@ -65,7 +65,7 @@ def test_a_reserved_key_is_reserved_from_the_end_of_its_task(world, behind, opti
     assert behind.submit("ok", 1, **options).id != old.id
 
 
-def test_an_idempotency_key_without_a_memory_is_free_at_once(world, behind):
+def test_idempotency_key_with_zero_ttl_is_free_immediately(world, behind):
     old = world.queue().submit("ok", 1, idempotency_key="k", idempotency_ttl=ZERO)
     world.worker().drain()
 

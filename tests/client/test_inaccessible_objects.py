@@ -36,7 +36,7 @@ WALKS: dict[str, Callable[[Queue], Any]] = {
 
 
 @pytest.mark.parametrize("walk", WALKS)
-def test_a_walk_goes_on_past_it_and_warns_once(
+def test_scan_skips_refused_object_and_warns_once(
     world: World, walk: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     tasks = [world.queue(seed=seed).submit("ok") for seed in range(5)]
@@ -51,7 +51,7 @@ def test_a_walk_goes_on_past_it_and_warns_once(
     assert len([each for each in said if each.levelname == "WARNING"]) == (walk != "cancel by type")
 
 
-def test_workers_and_sweeps_go_on_past_it_and_warn_once(
+def test_workers_and_sweeps_skip_refused_object_and_warn_once(
     world: World, caplog: pytest.LogCaptureFixture
 ) -> None:
     tasks = [world.queue(seed=seed).submit("ok", ttl_seconds=600) for seed in range(5)]

@@ -43,7 +43,7 @@ class Interrupts(FaultyStore):
         ("cancel", StoreUnavailable),
     ],
 )
-def test_what_has_not_begun_when_it_breaks_off_is_not_done(
+def test_interrupted_bulk_change_stops_and_reports_progress(
     world: World, act: str, error: type[BaseException]
 ) -> None:
     tasks = [world.queue(seed=seed).submit("ok") for seed in range(100, 200)]

@@ -22,13 +22,13 @@ from buquet.testing.clock import START
 
 
 @pytest.mark.parametrize("limit", [-1, 1.5, True, "5", 10**30])
-def test_a_limit_that_is_no_number_of_tasks_is_refused(queue: Queue, limit: Any) -> None:
+def test_invalid_limit_is_rejected(queue: Queue, limit: Any) -> None:
     with pytest.raises(InvalidOptions, match="limit must be an integer"):
         queue.list(limit=limit)
 
 
 @pytest.mark.parametrize("timeout", [float("nan"), "5", 10**400])
-def test_a_timeout_that_is_no_span_of_time_is_refused(queue: Queue, timeout: Any) -> None:
+def test_timeout_that_is_not_a_duration_is_rejected(queue: Queue, timeout: Any) -> None:
     task = queue.submit("ok")
 
     with pytest.raises(InvalidOptions, match="timeout must be a number of seconds"):
@@ -36,7 +36,7 @@ def test_a_timeout_that_is_no_span_of_time_is_refused(queue: Queue, timeout: Any
 
 
 @pytest.mark.parametrize("timeout", [-1, -1e300, float("-inf")])
-def test_a_timeout_below_zero_is_up_at_once(queue: Queue, timeout: float) -> None:
+def test_negative_timeout_expires_immediately(queue: Queue, timeout: float) -> None:
     task = queue.submit("ok")
 
     with pytest.raises(WaitTimeout):
@@ -91,7 +91,7 @@ def add(a: int, b: int = 1) -> int:
         (lambda queue: Worker(queue, [tasks]), r"Worker\(queue, tasks\), not \(Queue, list\)"),
     ],
 )
-def test_a_likely_mistake_is_answered_with_what_to_write(
+def test_common_mistake_gets_a_suggested_fix(
     queue: Queue, act: Callable[[Queue], Any], told: str
 ) -> None:
     with pytest.raises((BuquetError, TypeError), match=told):
@@ -105,6 +105,6 @@ def test_an_empty_key_is_refused_and_does_not_pass_for_none(queue: Queue, option
 
 
 @pytest.mark.parametrize("option", ["immediate", "coalesce", "doorbell"])
-def test_false_as_a_text_from_the_environment_does_not_pass_for_true(option: str) -> None:
+def test_string_false_is_not_treated_as_true(option: str) -> None:
     with pytest.raises(ConfigurationError, match=f"{option} must be True or False, not 'False'"):
         connect("memory:", **{option: "False"})

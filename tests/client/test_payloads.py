@@ -114,7 +114,7 @@ def test_a_unique_submit_compares_and_replaces_large_inputs() -> None:
 
 
 @pytest.mark.parametrize("damage", [None, b'"other"', b"\xff"], ids=["gone", "other", "no text"])
-def test_a_payload_that_is_not_what_was_stored_is_reported(damage: bytes | None) -> None:
+def test_altered_payload_is_reported(damage: bytes | None) -> None:
     world = World()
     queue = world.queue()
     task = queue.submit("ok", BIG)

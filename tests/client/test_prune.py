@@ -53,7 +53,7 @@ def payloads(world: World) -> list[str]:
     return [each.key for each in world.store.list(PAYLOADS)]
 
 
-def test_what_ended_long_ago_is_deleted_and_leaves_nothing_behind() -> None:
+def test_old_finished_tasks_are_deleted_completely() -> None:
     world = World()
     queue = world.queue()
     tasks = ended(world, 3)
@@ -69,7 +69,7 @@ def test_what_ended_long_ago_is_deleted_and_leaves_nothing_behind() -> None:
     assert queue.prune(older_than=DAY) == PruneReport()
 
 
-def test_what_is_young_or_unfinished_stays() -> None:
+def test_recent_or_unfinished_tasks_are_kept() -> None:
     world = World()
     queue = world.queue()
     pending = queue.submit("ok", BIG, delay=timedelta(days=30))
@@ -84,7 +84,7 @@ def test_what_is_young_or_unfinished_stays() -> None:
         assert queue.get(task.id).input == task.input
 
 
-def test_a_task_is_as_old_as_its_last_change() -> None:
+def test_task_age_counts_from_its_last_change() -> None:
     world = World()
     queue = world.queue()
     (task,) = ended(world)
@@ -139,7 +139,7 @@ def test_a_task_whose_history_has_no_start_is_counted_and_kept(history: list[Any
     assert world.store.get(key) is not None
 
 
-def test_younger_than_a_day_is_refused() -> None:
+def test_age_under_one_day_is_rejected() -> None:
     queue = World().queue()
 
     with pytest.raises(InvalidOptions, match="older_than must be at least a day"):
@@ -231,7 +231,7 @@ def test_a_task_that_is_archived_meanwhile_stays_for_another_while() -> None:
     assert queue.get(task.id).status is TaskStatus.ARCHIVED
 
 
-def test_a_late_copy_of_a_submit_does_not_run_again_what_is_just_being_pruned() -> None:
+def test_delayed_duplicate_write_does_not_rerun_task_being_pruned() -> None:
     world = World()
     queue = world.queue()
     queue.submit("ok")
@@ -303,7 +303,7 @@ def test_a_crash_brings_nothing_back_and_the_next_prune_deletes_the_rest(call: i
     assert contents(world) == []
 
 
-def test_what_was_read_before_a_task_ended_and_was_pruned_does_not_bring_it_back() -> None:
+def test_stale_commit_does_not_resurrect_pruned_task() -> None:
     world = World()
     queue, slow = world.queue(), world.queue(seed=2)
     task = queue.submit("ok")
@@ -332,7 +332,7 @@ def test_what_was_read_before_a_task_ended_and_was_pruned_does_not_bring_it_back
         {"schedule_at": "past"},
     ],
 )
-def test_the_first_entry_of_a_batch_is_known_from_its_object(options: dict[str, Any]) -> None:
+def test_first_entry_key_can_be_derived_from_the_batch(options: dict[str, Any]) -> None:
     world = World()
     queue = world.queue()
     if "schedule_at" in options:
@@ -351,7 +351,7 @@ def test_the_first_entry_of_a_batch_is_known_from_its_object(options: dict[str, 
     assert index.first_entry_key(batch) == first
 
 
-def test_an_idempotency_key_is_remembered_for_as_long_as_was_said() -> None:
+def test_prune_respects_idempotency_ttl() -> None:
     world = World()
     queue = world.queue()
 
@@ -379,7 +379,7 @@ def test_a_key_that_is_remembered_for_ever_does_not_end_a_prune() -> None:
 
 
 @pytest.mark.parametrize("is_disabled", [False, True])
-def test_a_run_of_a_schedule_that_was_stored_and_not_noted_is_not_repeated(
+def test_prune_does_not_repeat_schedule_run_of_crashed_planner(
     is_disabled: bool,
 ) -> None:
     """Not even if another planner is overtaken by the prune."""
@@ -507,7 +507,7 @@ def test_a_batch_that_can_not_be_read_is_counted_and_stays() -> None:
     assert world.store.get(keys.batch_key(task.batch_id)) is not None
 
 
-def test_a_sweep_prunes_among_some_keys_at_a_time_and_goes_round_once_a_day(
+def test_sweep_prunes_incrementally_with_one_full_pass_a_day(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(prune, "KEYS_EXAMINED_PER_SWEEP", 20)

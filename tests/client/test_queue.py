@@ -92,7 +92,7 @@ NOWHERE = [new_batch_id(77 << 64, 0), "nonsense", "", "../../etc/passwd"]
 
 
 @pytest.mark.parametrize("unknown", NOWHERE)
-def test_what_does_not_exist_is_not_found_by_any_act(queue: Queue, unknown: str) -> None:
+def test_every_action_on_unknown_task_raises_not_found(queue: Queue, unknown: str) -> None:
     acts: list[Callable[[str], object]] = [
         queue.get,
         queue.history,
@@ -108,7 +108,7 @@ def test_what_does_not_exist_is_not_found_by_any_act(queue: Queue, unknown: str)
         assert missing.value.task_id == unknown
 
 
-def test_a_number_that_a_batch_does_not_have_is_not_found(queue: Queue) -> None:
+def test_id_with_index_outside_its_batch_is_not_found(queue: Queue) -> None:
     task = queue.submit("ok", 1)
 
     with pytest.raises(TaskNotFound):
@@ -154,7 +154,7 @@ ALLOWED: dict[str, tuple[set[TaskStatus], type[Exception]]] = {
 
 @pytest.mark.parametrize("status", [status for status in TaskStatus if status != "running"])
 @pytest.mark.parametrize("act", ALLOWED)
-def test_an_act_that_the_status_does_not_allow_is_refused_and_writes_nothing(
+def test_action_not_allowed_by_status_is_rejected_without_a_write(
     world: World, queue: Queue, act: str, status: TaskStatus
 ) -> None:
     task = in_status(world, queue, status)
@@ -195,7 +195,7 @@ def test_cancelling_a_running_task_is_a_request_that_its_handler_may_overlook(
     assert (done.status, done.cancel_requested) == (TaskStatus.COMPLETED, True)
 
 
-def test_what_is_late_is_found_expired_by_whoever_touches_it(world: World, queue: Queue) -> None:
+def test_cancel_expires_all_late_tasks_of_the_batch(world: World, queue: Queue) -> None:
     tasks = queue.submit_many([("ok", 1), ("ok", 2)], ttl_seconds=5)
     world.clock.advance(seconds=5)
 
@@ -261,7 +261,7 @@ def test_an_archived_task_leaves_the_lists_and_keeps_its_error(world: World, que
         queue.get(task.id).result()
 
 
-def test_each_end_has_its_own_status_and_its_own_error(world: World, queue: Queue) -> None:
+def test_each_final_status_has_its_own_error(world: World, queue: Queue) -> None:
     ends = {
         TaskStatus.CANCELLED: TaskCancelled,
         TaskStatus.EXPIRED: TaskExpired,
@@ -297,7 +297,7 @@ def test_a_deadline_is_the_same_after_any_number_of_retries_and_delays(
     assert queue.get(task.id).version > 8
 
 
-def test_a_change_that_others_are_faster_with_each_time_gives_up(world: World) -> None:
+def test_change_raises_contention_after_repeated_conflicts(world: World) -> None:
     class Busy(FaultyStore):
         """A store in which somebody else always gets in between."""
 
@@ -331,7 +331,9 @@ def test_tasks_are_listed_newest_first(world: World, queue: Queue) -> None:
 
 
 @pytest.mark.parametrize("status", ["failed", "cancelled", "expired"])
-def test_what_ended_last_is_listed_first(world: World, queue: Queue, status: str) -> None:
+def test_most_recently_finished_task_is_listed_first(
+    world: World, queue: Queue, status: str
+) -> None:
     tasks = [queue.submit("ok", number) for number in range(6)]
     order = [3, 0, 5, 1]
     for number in order:
@@ -470,9 +472,7 @@ def test_a_batch_under_the_wrong_key_is_not_taken_for_another(world: World, queu
     assert [each.id for each in queue.list()] == [task.id]
 
 
-def test_a_hint_that_leads_nowhere_is_passed_over_and_tidied_when_it_is_old(
-    world: World, queue: Queue
-) -> None:
+def test_list_skips_stale_index_entry_and_deletes_it_when_old(world: World, queue: Queue) -> None:
     task = in_status(world, queue, TaskStatus.FAILED)
     queue.replay(task.id)
     [hint] = [each.key for each in world.store.list(ENDED)]
@@ -484,7 +484,7 @@ def test_a_hint_that_leads_nowhere_is_passed_over_and_tidied_when_it_is_old(
     assert hint not in world.index()
 
 
-def test_strange_objects_in_the_store_hurt_no_list(world: World, queue: Queue) -> None:
+def test_unknown_objects_in_store_do_not_break_list(world: World, queue: Queue) -> None:
     task = queue.submit("ok", 1)
     for key in ("ready/x", "ended/failed/x", "tasks/x.json", "tasks/", "workers/x", "x"):
         world.store.put(key, b"?")
@@ -498,7 +498,7 @@ def test_strange_objects_in_the_store_hurt_no_list(world: World, queue: Queue) -
 # --- figures
 
 
-def test_figures_tell_what_is_ready_scheduled_running_and_ended(world: World, queue: Queue) -> None:
+def test_stats_count_ready_scheduled_running_and_finished_tasks(world: World, queue: Queue) -> None:
     queue.submit_many([("ok", number) for number in range(5)])
     queue.submit_many([("email", number) for number in range(3)], delay=timedelta(hours=1))
     late = queue.submit_many([("email", number) for number in range(1000)], ttl_seconds=1)
@@ -515,7 +515,7 @@ def test_figures_tell_what_is_ready_scheduled_running_and_ended(world: World, qu
     assert len(late) == 1000
 
 
-def test_figures_count_what_ended_within_a_day(world: World, queue: Queue) -> None:
+def test_stats_count_tasks_finished_in_the_last_day(world: World, queue: Queue) -> None:
     in_status(world, queue, TaskStatus.FAILED)
     world.clock.advance(hours=23)
     in_status(world, queue, TaskStatus.FAILED)
@@ -525,7 +525,7 @@ def test_figures_count_what_ended_within_a_day(world: World, queue: Queue) -> No
     assert queue.stats().ended[TaskStatus.FAILED] == {"ok": 1}
 
 
-def test_figures_are_exact_as_long_as_the_batches_are_few(world: World, queue: Queue) -> None:
+def test_stats_are_exact_with_few_batches(world: World, queue: Queue) -> None:
     """One that runs, one that has ended and one that waits for a retry are not ready."""
     policy = RetryPolicy(initial_seconds=60)
     queue.submit_many([("job", number) for number in range(5)], retry_policy=policy)
@@ -550,9 +550,7 @@ def test_figures_are_exact_as_long_as_the_batches_are_few(world: World, queue: Q
     assert not found.is_estimate
 
 
-def test_figures_take_a_lost_task_for_ready_and_a_late_one_for_neither(
-    world: World, queue: Queue
-) -> None:
+def test_stats_count_lost_task_as_ready_and_omit_late_task(world: World, queue: Queue) -> None:
     tasks = queue.submit_many([("ok", number) for number in range(3)])
     queue.submit("ok", ttl_seconds=30)
     run = world.worker(world.queue(seed=2), threads=3, lease=timedelta(seconds=60))._new_run()
@@ -567,9 +565,7 @@ def test_figures_take_a_lost_task_for_ready_and_a_late_one_for_neither(
     assert (found.workers, found.running, found.unfinished["ok"].ready) == (0, 0, len(tasks))
 
 
-def test_figures_of_many_batches_are_an_estimate_that_reads_none(
-    world: World, queue: Queue
-) -> None:
+def test_stats_estimate_many_batches_without_reading_them(world: World, queue: Queue) -> None:
     tasks = [queue.submit("ok", number) for number in range(150)]
     queue.submit("other", delay=timedelta(hours=1))
     run = world.worker(world.queue(seed=2), threads=3)._new_run()
@@ -596,7 +592,7 @@ def test_figures_of_many_batches_are_an_estimate_that_reads_none(
     assert not [call for call in store.calls if call.op == "get" and call.key.startswith(BATCHES)]
 
 
-def test_the_gauges_of_a_sweep_do_not_count_what_runs_as_ready(world: World) -> None:
+def test_sweep_gauges_do_not_count_running_tasks_as_ready(world: World) -> None:
     world.queue().submit_many([("job", number) for number in range(4)])
     worker = Worker(world.queue(seed=2), threads=1, check=False)
     ready: list[int] = []
@@ -644,7 +640,7 @@ def test_hooks_are_left_to_a_running_worker(queue: Queue) -> None:
     assert expired == [task.id]
 
 
-def test_no_log_tells_what_was_in_a_task(
+def test_logs_never_contain_task_payloads(
     world: World, queue: Queue, caplog: pytest.LogCaptureFixture
 ) -> None:
     with caplog.at_level(logging.DEBUG):
@@ -670,7 +666,7 @@ def test_a_queue_that_was_closed_can_be_used_again(tmp_path: Any) -> None:
     queue.close()
 
 
-def test_no_act_leaves_a_task_without_its_entries(world: World, queue: Queue) -> None:
+def test_no_action_leaves_a_task_without_index_entries(world: World, queue: Queue) -> None:
     for status in TaskStatus:
         if status is not TaskStatus.RUNNING:
             in_status(world, queue, status)

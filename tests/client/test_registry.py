@@ -88,7 +88,7 @@ def test_a_wrong_argument_is_refused_at_the_call_and_nothing_is_stored(
     assert not list(queue.list())
 
 
-def test_an_option_among_the_arguments_is_told_where_it_belongs(tasks: Registry) -> None:
+def test_option_passed_as_task_argument_gets_a_hint(tasks: Registry) -> None:
     @tasks.task
     def greet(name: str, delay: int = 0) -> None: ...
 
@@ -122,7 +122,7 @@ def test_a_task_without_an_input_calls_its_function_without_arguments(
     assert queue.get(task.id).result() == "eu"
 
 
-def test_a_task_with_wrong_arguments_fails_with_what_is_wrong_and_no_traceback_of_ours(
+def test_wrong_arguments_fail_task_without_internal_traceback(
     queue: Queue, tasks: Registry, caplog: pytest.LogCaptureFixture
 ) -> None:
     @tasks.task("greet")
@@ -316,7 +316,7 @@ class Short:
         return len(value) <= 3
 
 
-def test_an_input_against_its_schema_never_reaches_the_store(queue: Queue, tasks: Registry) -> None:
+def test_input_that_violates_schema_is_never_stored(queue: Queue, tasks: Registry) -> None:
     @tasks.task("move", input_schema=Address)
     def move(street: str, number: Any = 1) -> None: ...
 
@@ -358,7 +358,7 @@ def mails(**given: Any) -> dict[str, Any]:
         ("ann@example.org", "input: expected an object"),
     ],
 )
-def test_a_schema_takes_nothing_for_something_else(queue: Queue, input: Any, says: str) -> None:
+def test_schema_rejects_values_of_the_wrong_type(queue: Queue, input: Any, says: str) -> None:
     Worker(queue, check=False).task("send", input_schema=Mail)(print)
 
     with pytest.raises(InvalidPayload, match=re.escape(says)):
@@ -367,7 +367,7 @@ def test_a_schema_takes_nothing_for_something_else(queue: Queue, input: Any, say
     queue.submit("send", mails(to=["ann"], labels=["new"], number="5", address={"street": "Main"}))
 
 
-def test_an_output_against_its_schema_fails_the_task(queue: Queue) -> None:
+def test_output_that_violates_schema_fails_the_task(queue: Queue) -> None:
     worker = Worker(queue, check=False)
     worker.task("say", output_schema=Short())(lambda input: input * 2)
     good, bad = queue.submit("say", "a"), queue.submit("say", "ab")

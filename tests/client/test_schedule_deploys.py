@@ -146,13 +146,13 @@ def test_other_dialects_are_stored_as_plain_cron(cron, zone, stored):
         ("@daily", "UTC+2", "Etc/GMT-2"),
     ],
 )
-def test_a_refusal_says_what_to_write(cron, zone, advice):
+def test_invalid_schedule_error_suggests_a_fix(cron, zone, advice):
     with pytest.raises(InvalidOptions, match=advice):
         World().queue().schedules.save("s", "ok", cron=cron, timezone=zone)
 
 
 @pytest.mark.parametrize("cron", ["*/120 * * * *", "*/45 * * * *", "0 */36 * * *", "0 0 */45 * *"])
-def test_a_step_that_cron_can_not_keep_gets_a_warning(cron, caplog):
+def test_uneven_cron_step_gets_a_warning(cron, caplog):
     schedules = World().queue().schedules
     schedules.save("even", "ok", cron="*/15 */6 * */3 *")
     assert not caplog.text

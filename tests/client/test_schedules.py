@@ -90,7 +90,7 @@ def test_planners_that_race_make_one_task_of_each_run(store: Store) -> None:
 
 
 @without_moto
-def test_planners_finish_what_one_that_died_has_begun(store: Store) -> None:
+def test_planners_finish_the_work_of_a_crashed_planner(store: Store) -> None:
     """It has stored a run, and not noted it in the schedule."""
 
     class Dying(FaultyStore):
@@ -144,7 +144,7 @@ def test_after_an_hour_without_workers_one_missed_run_is_made_up_for() -> None:
     assert len(list(queue.list("expired"))) == 3  # they had been planned before
 
 
-def test_no_run_is_missed_if_cron_starts_a_worker_for_what_is_due() -> None:
+def test_no_run_is_missed_with_burst_workers_started_by_cron() -> None:
     world = World()
     queue = world.queue()
     queue.schedules.save("often", "ok", cron="* * * * *")
@@ -255,7 +255,7 @@ def test_a_planner_that_has_read_an_old_schedule_plans_nothing_of_it() -> None:
 
 
 @pytest.mark.parametrize("is_overtaken", [False, True])
-def test_no_run_outlives_its_schedule_though_who_planned_it_died_before_noting_it(
+def test_disable_cancels_runs_that_crashed_planner_did_not_record(
     is_overtaken: bool,
 ) -> None:
     world = World()
@@ -282,7 +282,7 @@ def test_no_run_outlives_its_schedule_though_who_planned_it_died_before_noting_i
 
 @pytest.mark.long
 @pytest.mark.parametrize("by", [pytest.param("disable", marks=pytest.mark.long), "plan"])
-def test_what_a_process_that_died_left_planned_is_cancelled_by_the_next(by: str) -> None:
+def test_crash_during_disable_is_repaired_by_next_disable_or_plan(by: str) -> None:
     def disable(die_at: int | None, *, after: bool = False) -> tuple[World, int]:
         world = World()
         world.queue().schedules.save("often", "ok", every=MINUTE)
@@ -427,7 +427,7 @@ def test_a_schedule_with_a_wrong_option_is_refused(options: Any, error: Any, say
     assert list(queue.schedules) == []
 
 
-def test_a_schedule_that_changes_while_an_hour_comes_again_does_not_repeat_its_run() -> None:
+def test_schedule_changed_in_repeated_dst_hour_does_not_run_twice() -> None:
     second_2_15 = datetime(2026, 10, 25, 1, 15, tzinfo=UTC)
     world = World(FakeClock(second_2_15 - timedelta(hours=2)))
     queue = world.queue()
@@ -542,7 +542,7 @@ def test_a_worker_leaves_alone_what_was_saved_or_disabled_by_hand(
     assert "Schedule nightly was saved by hand" in caplog.text
 
 
-def test_a_wrong_schedule_in_code_is_refused_where_it_stands(tasks: Registry) -> None:
+def test_invalid_schedule_in_code_is_rejected_at_declaration(tasks: Registry) -> None:
     def work() -> None: ...
 
     with pytest.raises(ConfigurationError, match="Two schedules are named 'nightly'"):
@@ -565,7 +565,7 @@ def plan_with_a_clock_ahead(world: World) -> None:
     world.clock.skew = timedelta(0)
 
 
-def test_what_a_sweeper_with_long_intervals_has_planned_is_left_by_others() -> None:
+def test_shorter_planning_horizon_keeps_runs_planned_further_ahead() -> None:
     world = World()
     queue = world.queue()
     queue.schedules.save("hourly", "ok", every=timedelta(hours=1))
@@ -590,7 +590,7 @@ def test_a_clock_that_was_ahead_for_a_while_does_not_silence_a_schedule() -> Non
     assert runs(queue) == [START + timedelta(hours=n) for n in range(1, 25)]
 
 
-def test_a_schedule_leaves_nothing_of_what_a_clock_that_was_ahead_has_planned() -> None:
+def test_deleting_schedule_cancels_runs_planned_by_a_fast_clock() -> None:
     world = World()
     queue = world.queue()
     queue.schedules.save("often", "ok", every=timedelta(minutes=1))

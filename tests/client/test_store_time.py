@@ -105,7 +105,7 @@ def test_a_naive_deadline_is_local_time() -> None:
 
 
 @pytest.mark.usefixtures("berlin")
-def test_a_naive_time_that_the_clocks_skip_is_as_far_behind_the_change() -> None:
+def test_naive_time_in_dst_gap_is_shifted_forward() -> None:
     skipped = datetime(2027, 3, 28, 2, 30, 0, 1)  # noqa: DTZ001
 
     task = World().queue().submit("ok", 1, schedule_at=skipped)
@@ -115,7 +115,7 @@ def test_a_naive_time_that_the_clocks_skip_is_as_far_behind_the_change() -> None
 
 @pytest.mark.usefixtures("berlin")
 @pytest.mark.parametrize("day", [(2026, 3, 29), (2026, 10, 25)])
-def test_a_span_over_the_change_of_the_clocks_is_as_long_as_it_says(
+def test_duration_across_dst_change_is_elapsed_time(
     day: tuple[int, int, int],
 ) -> None:
     world = World(FakeClock(datetime(*day, tzinfo=UTC)))
@@ -129,7 +129,7 @@ def test_a_span_over_the_change_of_the_clocks_is_as_long_as_it_says(
     assert queue.get(task.id).status is TaskStatus.EXPIRED
 
 
-def test_a_window_is_kept_from_both_sides() -> None:
+def test_task_starts_only_between_schedule_at_and_expires_at() -> None:
     noon = datetime(2026, 1, 1, 12, 0, tzinfo=UTC)
     for start, runs in ((-1, 0), (0, 1), (14, 1), (15, 0), (30, 0)):
         world = World(FakeClock(noon - timedelta(minutes=60)))
@@ -141,7 +141,7 @@ def test_a_window_is_kept_from_both_sides() -> None:
         assert len(world.runs) == runs
 
 
-def test_what_is_overdue_without_a_deadline_runs_at_once() -> None:
+def test_overdue_task_without_deadline_runs_immediately() -> None:
     world = World()
     task = world.queue().submit("ok", 1, schedule_at=world.clock.now() + timedelta(minutes=5))
     world.clock.advance(days=30)
@@ -152,7 +152,7 @@ def test_what_is_overdue_without_a_deadline_runs_at_once() -> None:
 
 
 @pytest.mark.parametrize("options", [{"ttl_seconds": 0}, {"ttl": timedelta(0)}])
-def test_a_task_without_any_time_is_stored_and_never_runs(options: dict[str, timedelta]) -> None:
+def test_task_with_zero_ttl_is_stored_and_never_runs(options: dict[str, timedelta]) -> None:
     world = World()
     task = world.queue().submit("ok", 1, **options)  # type: ignore[arg-type]
 

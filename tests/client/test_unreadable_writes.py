@@ -11,7 +11,7 @@ from tests.support.helpers import World
 
 
 @pytest.mark.parametrize("by", [123, b"me", ("a", "b")])
-def test_a_name_that_is_no_text_is_refused_before_anything_is_stored(world: World, by: Any) -> None:
+def test_non_string_name_is_rejected_before_anything_is_stored(world: World, by: Any) -> None:
     queue = Queue(world.store, by=by)
 
     with pytest.raises(InvalidOptions, match="by must be a string"):
@@ -21,7 +21,7 @@ def test_a_name_that_is_no_text_is_refused_before_anything_is_stored(world: Worl
 
 
 @pytest.mark.parametrize("act", ["cancel", "mark_expired", "archive", "replay"])
-def test_an_act_under_a_name_that_is_no_text_changes_nothing(world: World, act: str) -> None:
+def test_action_with_non_string_actor_name_changes_nothing(world: World, act: str) -> None:
     queue = world.queue()
     task = queue.submit("ok")
     by: Any = 123
@@ -32,12 +32,12 @@ def test_an_act_under_a_name_that_is_no_text_changes_nothing(world: World, act: 
     assert queue.get(task.id) == task
 
 
-def test_a_factor_that_no_float_can_hold_is_refused() -> None:
+def test_retry_factor_too_large_for_float_is_rejected() -> None:
     with pytest.raises(ConfigurationError, match="factor"):
         RetryPolicy(factor=10**400)
 
 
-def test_what_a_handler_does_to_the_input_in_its_context_does_not_reach_the_store(
+def test_handler_mutation_of_context_input_is_not_stored(
     world: World,
 ) -> None:
     queue = world.queue()

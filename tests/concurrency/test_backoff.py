@@ -9,7 +9,7 @@ from buquet.testing import FakeClock
 
 
 @pytest.mark.parametrize("failures", [9, 1023, 1024, 2000, 10**400], ids=range(5))
-def test_no_number_of_failures_overflows(failures: int) -> None:
+def test_backoff_never_overflows(failures: int) -> None:
     assert backoff_seconds(failures, first=0.02, longest=10.0) == 10.0
 
 

@@ -35,7 +35,7 @@ def test_a_single_write_is_written_at_once_and_its_value_returned() -> None:
     assert group.groups == [[4]]
 
 
-def test_what_fails_is_raised_in_its_own_thread_only() -> None:
+def test_failed_write_raises_only_in_its_own_thread() -> None:
     group = Recording()
 
     with pytest.raises(ValueError, match="-1"):
@@ -47,7 +47,7 @@ def test_what_fails_is_raised_in_its_own_thread_only() -> None:
     assert group.groups == [[-1], [3, -2]]
 
 
-def test_a_leader_waits_for_as_many_as_the_group_before_had() -> None:
+def test_leader_waits_for_as_many_writers_as_the_previous_group() -> None:
     group = Recording()
     group.linger_seconds = 60
     group.write_together([1, 2, 3])
@@ -60,7 +60,7 @@ def test_a_leader_waits_for_as_many_as_the_group_before_had() -> None:
     assert len(group.groups) == 2
 
 
-def test_a_leader_also_waits_for_those_whose_write_was_just_made() -> None:
+def test_leader_waits_for_writers_of_the_group_just_committed() -> None:
     group = Gated()
     group.linger_seconds = 60
 
@@ -90,7 +90,7 @@ class Gated(Recording):
         super().write_all(writes)
 
 
-def test_it_waits_no_longer_than_it_may() -> None:
+def test_leader_waits_at_most_linger_seconds() -> None:
     group = Recording()
     group.write_together([1, 2, 3])
     group.linger_seconds = 0.01
@@ -99,7 +99,7 @@ def test_it_waits_no_longer_than_it_may() -> None:
     assert group.groups[1] == [4]
 
 
-def test_without_a_time_to_wait_a_leader_waits_for_nobody() -> None:
+def test_leader_does_not_wait_without_linger() -> None:
     group = Recording()
     group.write_together([1, 2, 3])
     written = threading.Event()

@@ -30,7 +30,7 @@ def test_an_interruption_waits_until_the_shield_is_left() -> None:
     assert passed == ["within"]
 
 
-def test_a_shield_within_a_shield_is_one() -> None:
+def test_nested_shields_act_as_one() -> None:
     passed: list[str] = []
 
     with pytest.raises(Interrupted):  # noqa: PT012 -- where it is raised is the point
@@ -43,7 +43,7 @@ def test_a_shield_within_a_shield_is_one() -> None:
     assert passed == ["out of the inner"]
 
 
-def test_an_interruption_that_is_called_back_does_not_come() -> None:
+def test_cleared_interruption_is_not_raised() -> None:
     interrupted: list[bool] = []
     go_on = threading.Event()
 
@@ -67,7 +67,7 @@ def test_an_interruption_that_is_called_back_does_not_come() -> None:
     assert interrupted == [False]
 
 
-def test_a_thread_that_has_nothing_to_call_back_can_be_profiled() -> None:
+def test_clear_without_pending_interruption_works_under_profiler() -> None:
     code = """if True:
         import cProfile
         from buquet.concurrency.shield import shielded
@@ -85,7 +85,7 @@ def test_a_thread_that_has_nothing_to_call_back_can_be_profiled() -> None:
     assert "function calls" in ran.stdout
 
 
-def test_an_interruption_on_its_way_is_not_let_into_the_shield() -> None:
+def test_in_flight_interruption_is_deferred_until_shield_exits() -> None:
     passed: list[str] = []
     shield = shielded()
     shield._in_flight = Interrupted  # sent, and CPython takes its time
@@ -109,7 +109,7 @@ def test_each_thread_has_its_own_shield() -> None:
     assert shields[1] is not shields[0]
 
 
-def test_what_is_interrupted_sees_the_error_that_was_sent() -> None:
+def test_interrupted_thread_gets_the_sent_exception_once() -> None:
     with pytest.raises(Interrupted) as caught:  # noqa: PT012 -- where it is raised is the point
         shielded().interrupt(Interrupted)
         while True:
@@ -122,7 +122,7 @@ def test_what_is_interrupted_sees_the_error_that_was_sent() -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("rounds", [300, pytest.param(3000, marks=pytest.mark.long)])
-def test_no_interruption_leaves_a_lock_taken_that_is_taken_within_the_shield(rounds: int) -> None:
+def test_interruption_never_leaks_lock_acquired_inside_shield(rounds: int) -> None:
     condition = threading.Condition()  # its `with` is Python code, and can be broken off
     threads = [Interruptible(condition) for _ in range(4)]
     for thread in threads:

@@ -146,7 +146,7 @@ def test_eager_mode_waits_for_nothing_and_raises_the_last_exception(app):
     ("option", "ours"),
     [("bind", "current_context"), ("name", "name first|path"), ("retries", "max_")],
 )
-def test_the_spelling_of_another_queue_gets_ours(app, option, ours):
+def test_api_names_of_other_libraries_suggest_buquet_equivalent(app, option, ours):
     with pytest.raises(TypeError, match=rf"'{option}'\. (?!Valid).*({ours})"):
         app.deploy(options=f"{option}=1")
     app.deploy()

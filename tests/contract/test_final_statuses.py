@@ -574,7 +574,7 @@ LONG = {
     ],
 )
 @pytest.mark.usefixtures("_no_garbage_collection")
-def test_an_end_is_reported_once(scene, end, script, caplog):
+def test_each_task_outcome_is_reported_once(scene, end, script, caplog):
     caplog.set_level(logging.INFO, "buquet")
     setup, _, steps = script.rpartition("|")
     scene.play(setup)
@@ -719,7 +719,7 @@ def test_a_log_handler_runs_after_the_write(caplog):
 
 
 @pytest.mark.parametrize("how", ["cancel here", "cancel elsewhere", "pause"])
-def test_no_prefetched_task_starts_once_the_worker_knows_better(how):
+def test_prefetched_task_does_not_start_after_known_cancel_or_pause(how):
     world, started = World(), []
     worker = world.worker(threads=1)
     worker.on_start(started.append)

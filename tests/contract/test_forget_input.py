@@ -9,7 +9,7 @@ WAYS = [way for way in SUBMIT if way != "schedule"]
 
 
 @over(submit=WAYS, run=RUN)
-def test_the_handler_and_its_hooks_get_what_the_store_then_forgets(app):
+def test_handler_and_hooks_get_payloads_before_they_are_forgotten(app):
     app.deploy("assert n == 'secret'; return n", "forget_output=True")
     seen = []
     (app.worker if app.declared == "worker" else app.module.tasks).on_success(seen.append)
@@ -38,7 +38,7 @@ def test_the_result_of_a_function_that_forgets_by_default_can_be_read(app, size)
 
 
 @over(declare=["worker", "registry", "site", "flask"], submit=WAYS)
-def test_another_value_is_refused_with_the_valid_ones(app):
+def test_invalid_forget_option_error_lists_valid_values(app):
     app.deploy()
 
     with pytest.raises(BuquetError, match="'completed', 'ended' or None"):

@@ -12,7 +12,7 @@ HOUR = timedelta(hours=1)
 
 
 @over(submit=["single"], run=RUN)
-def test_the_end_of_an_attempt_decides_about_the_task_and_its_hooks(app):
+def test_attempt_outcome_determines_task_status_and_hooks(app):
     app.deploy(
         """
         if n == "cancel":
@@ -49,7 +49,7 @@ def test_the_end_of_an_attempt_decides_about_the_task_and_its_hooks(app):
 
 
 @over(submit=["single"], run=RUN)
-def test_a_task_resumes_from_its_last_report_and_a_stop_is_no_failure(app, caplog):
+def test_task_resumes_from_last_progress_and_shutdown_is_not_a_failure(app, caplog):
     app.deploy(
         """
         context.raise_if_stopping()
@@ -70,7 +70,7 @@ def test_a_task_resumes_from_its_last_report_and_a_stop_is_no_failure(app, caplo
 
 
 @over(["django"], ["single"])
-def test_a_stop_in_a_coroutine_sends_django_no_failure(app, caplog):
+def test_shutdown_during_coroutine_sends_django_no_failure(app, caplog):
     app.deploy(
         above="""
         @task(takes_context=True)

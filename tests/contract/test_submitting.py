@@ -41,7 +41,7 @@ def test_each_difference_in_the_manual_is_tested():
 
 
 @over()
-def test_a_call_overrides_its_function(app):
+def test_call_options_override_function_options(app):
     app.deploy(options=OPTIONS)
 
     usual = (7, 4, 2 * HOUR) if app.keeps("function defaults apply") else (3, 0, None)
@@ -50,7 +50,7 @@ def test_a_call_overrides_its_function(app):
 
 
 @over(DJANGO)
-def test_a_function_overrides_its_site(app):
+def test_function_options_override_site_defaults(app):
     site = {"max_retries": 9, "ttl_seconds": 3600, "timeout_seconds": 5, "headers": {"a": "site"}}
     app.deploy(site=site)
     task = app.submit()
@@ -205,7 +205,7 @@ def test_middleware_runs_once_and_before_the_commit(app):
 
 
 @over(FUNCTIONS, ["many"])
-def test_middleware_hears_the_real_ids_of_submit_many_and_of_no_run(app):
+def test_middleware_sees_submit_many_ids_but_not_schedule_runs(app):
     app.deploy()
     _, seen = add_tenant(app)
     call = app.prepare({})
@@ -347,7 +347,7 @@ def test_a_key_prevents_a_duplicate(app, caplog):
 
 @over(FUNCTIONS, (*DIRECT, "command", "commit", "outbox"))
 @pytest.mark.parametrize("key", ["unique=True", "idempotency_key='key'"])
-def test_every_spelling_of_a_call_is_one_task(app, key):
+def test_equivalent_calls_deduplicate_to_one_task(app, key):
     app.deploy("return user", key, parameters="user, full=False")
 
     calls = [app.call(1, False), app.call(1), app.call(user=1), app.call(1, full=False)]

@@ -66,7 +66,7 @@ def test_a_call_by_name_converts_nothing_for_a_function_of_django(app):
 
 
 @over(("registry", "django"), ["single"], RUN)
-def test_a_loss_in_a_result_is_logged_if_warnings_are_errors(app, caplog):
+def test_lossy_result_is_logged_if_warnings_are_errors(app, caplog):
     app.deploy("return MultiValueDict({'tags': [1, 2]})", above=FORM)
 
     assert app.run(app.submit())[0].result() == {"tags": 2}
@@ -85,7 +85,7 @@ class Tally:
 
 
 @over(("registry", "site", "flask"), IN_CODE)
-def test_an_annotated_container_that_arrives_as_its_base_is_a_loss(app, caplog):
+def test_container_subclass_arriving_as_base_type_warns_as_lossy(app, caplog):
     parameters = "n: defaultdict[str, int], m: Tally, plain: dict"
     app.deploy(
         "return defaultdict(int)", above=COUNTS, parameters=parameters, returns=" -> defaultdict"

@@ -160,7 +160,7 @@ def test_in_immediate_mode_a_request_has_its_tasks_run_before_it_is_answered(
     assert app.test_client().post("/add").json == {"sum": 3}
 
 
-def test_a_queue_is_asked_for_within_an_app_that_has_one(buquet: Buquet) -> None:
+def test_queue_requires_context_of_an_initialized_app(buquet: Buquet) -> None:
     make_app(buquet)
 
     with pytest.raises(RuntimeError, match="application context"):

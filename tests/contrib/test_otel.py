@@ -102,7 +102,7 @@ def test_all_attempts_of_tasks_submitted_together_belong_to_their_submit(
     assert len(runs) == 3
 
 
-def test_a_task_that_puts_itself_off_has_not_failed(world: World, spans: Spans) -> None:
+def test_rescheduled_task_is_not_traced_as_failure(world: World, spans: Spans) -> None:
     def handler(input: Any) -> None:
         raise RescheduleError(60)
 
@@ -115,7 +115,7 @@ def test_a_task_that_puts_itself_off_has_not_failed(world: World, spans: Spans) 
 
 
 @pytest.mark.parametrize("stop", [WorkerStopping(), BaseExceptionGroup("", [WorkerStopping()])])
-def test_a_stop_is_no_failure(world: World, spans: Spans, stop: BaseException) -> None:
+def test_shutdown_is_not_traced_as_failure(world: World, spans: Spans, stop: BaseException) -> None:
     def handler(input: Any) -> None:
         if not spans():
             raise stop

@@ -173,7 +173,7 @@ def test_workers_children_sweeps_and_commands_see_the_same_site(manage, tmp_path
 
 
 @pytest.mark.parametrize("manage", [DJANGO], ids=["django"], indirect=True)
-def test_a_command_without_checks_tells_of_the_runs_that_it_cancels(manage, tmp_path):
+def test_command_with_skip_checks_calls_hook_for_cancelled_runs(manage, tmp_path):
     with connect(path=tmp_path / "own.db") as queue:
         soon = queue.now() + timedelta(minutes=2)
         queue.schedules.save("daily", "in_view", {}, every=86400, starts_at=soon)

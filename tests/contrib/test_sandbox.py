@@ -237,7 +237,9 @@ def test_each_test_has_an_empty_queue_in_memory(tmp_path: Path, runner: str, sum
     ],
     ids=["outside of tests", "on request", "beside the real database"],
 )
-def test_the_real_queue_is_used(tmp_path: Path, arguments: list[str], settings: str) -> None:
+def test_real_queue_is_used_outside_tests_on_request_or_with_real_db(
+    tmp_path: Path, arguments: list[str], settings: str
+) -> None:
     output = python(tmp_path, *arguments, settings=settings)
 
     with connect(path=tmp_path / "real.db") as queue:

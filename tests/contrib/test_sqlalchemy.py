@@ -269,7 +269,7 @@ if hasattr(sqlalchemy.orm, "MappedAsDataclass"):
         __tablename__ = "users"
         id: sqlalchemy.orm.Mapped[int] = sqlalchemy.orm.mapped_column(primary_key=True)
 
-    def test_a_model_that_is_a_dataclass_gets_the_same_advice(buquet_queue):
+    def test_dataclass_model_argument_gets_primary_key_advice(buquet_queue):
         def typed(users: list[User]) -> User:
             return users[0]
 
@@ -449,7 +449,7 @@ def test_a_task_does_not_roll_back_its_caller_in_a_database_in_memory(kind):
     engine.dispose()
 
 
-def test_tasks_beside_flushed_rows_in_memory_prompt_no_search(heap_search):
+def test_in_memory_database_with_flushed_rows_needs_no_heap_search(heap_search):
     test_a_task_does_not_roll_back_its_caller_in_a_database_in_memory("extension")
 
     assert not heap_search.called

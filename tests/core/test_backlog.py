@@ -37,7 +37,7 @@ def test_entries_are_counted_by_type_and_by_whether_they_are_due() -> None:
     }
 
 
-def test_the_oldest_is_found_in_whatever_order_they_come() -> None:
+def test_oldest_entry_is_found_in_any_order() -> None:
     found = census([entry("a", 0, 1), entry("a", -9, 1), entry("a", -3, 1)], START)
 
     assert found["a"].oldest_due_at == START - timedelta(minutes=9)
@@ -53,7 +53,7 @@ def test_a_deadline_is_near_within_five_minutes_and_until_it_has_passed() -> Non
     assert near == [0, 2, 2, 0, 0, 0]
 
 
-def test_what_is_known_to_run_or_to_have_ended_is_not_counted() -> None:
+def test_running_and_finished_tasks_are_not_counted() -> None:
     backlog = Backlog("a")
 
     backlog.count(entry("a", 0, 5, expires_in=9), START, not_pending=3)

@@ -270,5 +270,5 @@ class Lives(RuleBasedStateMachine):
 
 
 @sizes(60)
-def test_lives(count: int) -> None:
+def test_batch_lifecycle_keeps_its_invariants(count: int) -> None:
     run_state_machine_as_test(Lives, settings=examples(count, stateful_step_count=40))

@@ -200,7 +200,7 @@ class Level(IntEnum):
         ({"status": TaskStatus.FAILED}, {"status": "failed"}),
     ],
 )
-def test_kin_of_lists_objects_and_numbers_arrive_as_such(value: Any, expected: Any) -> None:
+def test_list_dict_and_number_variants_decode_as_plain_types(value: Any, expected: Any) -> None:
     payload.size(value, "input")
 
     assert same(round_trip(make_batch(make_task(input=value))).tasks[0].input, expected)
@@ -262,7 +262,7 @@ def endless() -> Any:
         (endless(), "input" + "[0].self" * 50 + "[0]", "nested deeper than 100"),
     ],
 )  # fmt: skip
-def test_what_is_not_json_is_refused_with_its_path(value: Any, path: str, reason: str) -> None:
+def test_non_json_value_is_rejected_with_its_path(value: Any, path: str, reason: str) -> None:
     with pytest.raises(InvalidPayload) as refused:
         payload.size(value, "input")
 
@@ -306,7 +306,7 @@ def test_a_workers_record_comes_back_as_it_was_written(record: WorkerRecord) -> 
 
 
 @for_examples(30, BATCHES)
-def test_what_is_shown_of_a_task_agrees_with_what_is_written(batch: Batch) -> None:
+def test_to_dict_matches_the_encoded_task(batch: Batch) -> None:
     written = json.loads(codec.encode_batch(batch))["tasks"]
 
     for task, stored in zip(batch.tasks, written, strict=True):
@@ -340,12 +340,12 @@ def test_integers_of_any_length_are_kept(number: int) -> None:
 
 
 @pytest.mark.parametrize("value", [float("nan"), float("-inf")])
-def test_what_slipped_past_all_checks_is_not_written(value: float) -> None:
+def test_encoder_rejects_nan_and_infinity(value: float) -> None:
     with pytest.raises(ValueError, match="JSON"):
         codec.encode_batch(make_batch(evolve(make_task(), output=[value])))
 
 
-def test_what_was_never_set_is_not_written() -> None:
+def test_unset_fields_are_not_encoded() -> None:
     [task] = json.loads(codec.encode_batch(make_batch(make_task())))["tasks"]
 
     assert set(task) == {
@@ -422,7 +422,7 @@ def test_a_workers_record_of_an_older_version_shows_no_progress() -> None:
     assert codec.decode_worker(dumped(document), "workers/w.json") == record
 
 
-def test_what_is_known_of_a_task_is_not_overwritten_by_what_is_not() -> None:
+def test_extra_fields_do_not_overwrite_known_fields() -> None:
     task = evolve(make_task(), extra={"status": "failed", "more": 1})
 
     [written] = json.loads(codec.encode_batch(make_batch(task)))["tasks"]
@@ -433,7 +433,7 @@ def test_what_is_known_of_a_task_is_not_overwritten_by_what_is_not() -> None:
     ].status == (TaskStatus.RUNNING)
 
 
-def test_a_text_that_is_no_text_is_written_all_the_same() -> None:
+def test_lone_surrogates_round_trip() -> None:
     """An error or a name from elsewhere may hold half a character: it must not break a commit."""
     task = evolve(make_any(TaskStatus.FAILED), last_error="file \udcff", cancelled_by="é\ud800")
 
@@ -446,14 +446,14 @@ def test_a_text_that_is_no_text_is_written_all_the_same() -> None:
 # --- the memo
 
 
-def test_a_task_is_written_once_as_long_as_it_is_the_same() -> None:
+def test_encoding_of_unchanged_task_is_cached() -> None:
     task = make_task()
 
     assert codec.encode_task(task) is codec.encode_task(task)
 
 
 @pytest.mark.parametrize("name", [field.name for field in fields(Task) if field.init])
-def test_a_task_that_differs_in_anything_is_written_again(name: str) -> None:
+def test_copied_task_does_not_reuse_cached_encoding(name: str) -> None:
     task = make_task()
     memo = codec.encode_task(task)
 
@@ -465,7 +465,7 @@ def test_a_task_that_differs_in_anything_is_written_again(name: str) -> None:
 
 
 @given(st.lists(st.sampled_from(["claim", "release", "retry", "cancel", "none"]), max_size=12))
-def test_the_memo_never_goes_stale(moves: list[str]) -> None:
+def test_encoding_cache_never_goes_stale(moves: list[str]) -> None:
     task = make_task(max_retries=99)
     for step, name in enumerate(moves):
         codec.encode_batch(make_batch(task))
@@ -577,7 +577,7 @@ DAMAGE: list[tuple[list[Any], Any]] = [
 
 
 @pytest.mark.parametrize(("path", "value"), DAMAGE)
-def test_a_batch_with_anything_of_the_wrong_kind_is_damaged(path: list[Any], value: Any) -> None:
+def test_batch_with_wrongly_typed_field_is_damaged(path: list[Any], value: Any) -> None:
     document = documents()
     codec.decode_batch(dumped(document), KEY)
     place = document
@@ -592,7 +592,7 @@ def test_a_batch_with_anything_of_the_wrong_kind_is_damaged(path: list[Any], val
 @pytest.mark.parametrize(
     "path", [["tasks", 0, "status"], ["tasks", 0, "created_at"], ["tasks", 0, "id"], ["due"]]
 )
-def test_what_is_said_of_damage_does_not_give_away_what_is_there(path: list[Any]) -> None:
+def test_damaged_object_error_does_not_leak_long_values(path: list[Any]) -> None:
     document = documents()
     place = document
     for step in path[:-1]:
@@ -605,7 +605,7 @@ def test_what_is_said_of_damage_does_not_give_away_what_is_there(path: list[Any]
     assert "xyzzy" not in str(damaged.value)
 
 
-def test_a_batch_with_lists_in_lists_where_there_should_be_none_is_damaged() -> None:
+def test_batch_with_unexpected_nested_lists_is_damaged() -> None:
     whole = dumped(documents())
     for levels in range(500, 1000):
         body = whole.replace(b'"tail": "00"', b'"tail": ' + b"[" * levels + b"]" * levels)
@@ -679,7 +679,7 @@ def test_bytes_that_were_cut_or_overwritten_are_read_or_reported_as_damaged(
 # --- text for people
 
 
-def test_json_for_people_is_ascii() -> None:
+def test_to_json_output_is_ascii() -> None:
     text = codec.to_json({"naïve": "\U0001f600\ud800"})
 
     assert text.isascii()
@@ -695,9 +695,7 @@ def test_json_for_people_is_ascii() -> None:
         ("[" * 10**5, "deep"),
     ],
 )
-def test_text_that_python_takes_for_json_and_others_do_not_is_refused(
-    text: str, words: str
-) -> None:
+def test_nonstandard_json_accepted_by_python_is_rejected(text: str, words: str) -> None:
     with pytest.raises(ValueError, match=words):
         codec.loads(text)
 
@@ -707,6 +705,6 @@ def test_a_batch_that_requires_an_unknown_feature_asks_for_a_newer_version() -> 
         codec.decode_batch(b'{"requires": ["teleport"]}', "tasks/batch")
 
 
-def test_bytes_that_are_not_utf_8_are_named_so() -> None:
+def test_invalid_utf8_is_reported_as_such() -> None:
     with pytest.raises(ValueError, match="can't decode"):
         codec.loads(b'{"a": "\xff"}')

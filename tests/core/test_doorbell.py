@@ -38,7 +38,7 @@ def traffic(seed):
 
 @pytest.mark.parametrize("can_read", [True, False])
 @pytest.mark.parametrize("seed", range(5))
-def test_each_write_is_rung_for_or_covered_and_rings_are_few(seed, can_read):
+def test_every_write_falls_in_a_ring_window_and_rings_are_throttled(seed, can_read):
     writes = traffic(seed)
 
     rings = rings_for(writes, can_read=can_read)
@@ -51,7 +51,7 @@ def test_each_write_is_rung_for_or_covered_and_rings_are_few(seed, can_read):
     assert all(b.at - a.at >= BUSY_RING_GAP_SECONDS for a, b in zip(rings, later, strict=False))
 
 
-def test_the_cover_grows_while_the_queue_is_busy_and_shrinks_after():
+def test_ring_window_grows_while_busy_and_shrinks_when_idle():
     busy = [NOON + step / 2 for step in range(180)]
     rings = rings_for(busy)
 
@@ -68,7 +68,7 @@ def test_a_ring_covers_no_write_after_its_end_nor_long_before_it():
     assert not Ring(NOON, 0).covers(NOON - 1)
 
 
-def test_no_body_covers_more_than_the_longest_cover():
+def test_decoded_ring_window_never_exceeds_the_maximum():
     chance = random.Random(0)
     odd = [None, True, "7", "nan", "inf", [], {}, -1, 1e308, 10**400, float("nan"), float("inf")]
     rings = []

@@ -40,7 +40,7 @@ def test_an_invalid_duration_is_refused_with_examples(text: str) -> None:
 
 
 @pytest.mark.parametrize("text", ["1m s", "1 0s", "1 . 5h"])
-def test_a_blank_within_a_number_or_a_unit_is_not_guessed_at(text: str) -> None:
+def test_space_inside_number_or_unit_is_rejected(text: str) -> None:
     with pytest.raises(InvalidOptions, match="not a duration"):
         parse_duration(text)
 
@@ -52,7 +52,7 @@ def test_a_duration_beyond_all_bounds_is_refused(text: str) -> None:
 
 
 @pytest.mark.parametrize("number", [float("nan"), float("inf"), -float("inf"), 10**400, 1e300])
-def test_a_number_of_seconds_that_makes_no_duration_is_refused_by_name(number: float) -> None:
+def test_invalid_number_of_seconds_is_rejected_by_name(number: float) -> None:
     with pytest.raises(InvalidOptions, match=r"^ttl_seconds "):
         seconds(number, what="ttl_seconds")
 
@@ -88,7 +88,7 @@ def test_a_duration_is_written_with_its_two_largest_units(span: timedelta, expec
 
 
 @given(st.timedeltas(min_value=timedelta(0), max_value=timedelta(days=9999)))
-def test_what_is_written_is_read_back_a_little_shorter_at_most(span: timedelta) -> None:
+def test_format_then_parse_rounds_down_only_slightly(span: timedelta) -> None:
     read = parse_duration(format_duration(span))
 
     assert read <= span

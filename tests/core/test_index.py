@@ -29,7 +29,7 @@ def wanted(batch: Batch) -> keys.Entry:
     return entry
 
 
-def test_a_batch_wants_a_ready_entry_as_long_as_a_task_is_unfinished() -> None:
+def test_batch_has_ready_entry_while_a_task_is_unfinished() -> None:
     for status in TaskStatus:
         batch = make_batch(make_any(status))
 
@@ -38,7 +38,7 @@ def test_a_batch_wants_a_ready_entry_as_long_as_a_task_is_unfinished() -> None:
     assert index.ready_key(None) is None
 
 
-def test_the_ready_entry_says_what_a_poller_must_know() -> None:
+def test_ready_entry_has_count_priority_type_and_earliest_deadline() -> None:
     batch = make_batch(
         make_task(0, ttl=50.5, priority=7),
         make_task(1, ttl=40.000001, priority=7),
@@ -52,7 +52,7 @@ def test_the_ready_entry_says_what_a_poller_must_know() -> None:
     assert entry.expires == keys.ceil_epoch_seconds(START) + 41
 
 
-def test_a_deadline_before_the_epoch_is_written_as_its_beginning() -> None:
+def test_deadline_before_epoch_is_clamped_to_epoch() -> None:
     task = evolve(make_task(), expires_at=datetime(1960, 1, 1, tzinfo=UTC))
 
     assert wanted(make_batch(task)).expires == 0
@@ -128,7 +128,7 @@ def test_an_entry_that_moves_is_added_again_and_dropped_at_its_old_place() -> No
     assert index.ready_key(new) != index.ready_key(old)
 
 
-def test_an_entry_moves_when_all_that_is_left_is_for_later() -> None:
+def test_entry_moves_when_only_delayed_tasks_remain() -> None:
     old = make_batch(make_running(0), make_any(TaskStatus.FAILED, number=1))
     later = evolve(old.tasks[0], status=TaskStatus.PENDING, available_at=after(600))
 
@@ -148,14 +148,14 @@ def test_an_entry_stays_while_something_is_running_or_due(other: Task) -> None:
     assert index.ready_key(new) == index.ready_key(old)
 
 
-def test_an_entry_moves_to_the_earliest_of_what_is_for_later() -> None:
+def test_entry_moves_to_earliest_delayed_task() -> None:
     old = make_batch(make_running(0), make_task(1, delay=1200))
     later = evolve(old.tasks[0], status=TaskStatus.PENDING, available_at=after(600))
 
     assert wanted(put(old, later, old.tasks[1])).minute == MINUTE + 10
 
 
-def test_an_entry_that_stands_where_it_must_does_not_move() -> None:
+def test_entry_already_at_the_due_minute_does_not_move() -> None:
     old = make_batch(make_task(0, delay=600), make_task(1, delay=600))
     at_ten = index.with_entry_moved(old, keys.time_of_epoch_minute(MINUTE + 10), "01")
     ended = transitions.cancel(old.tasks[0], facts(5))
@@ -165,7 +165,7 @@ def test_an_entry_that_stands_where_it_must_does_not_move() -> None:
     assert index.ready_key(new) == index.ready_key(at_ten)
 
 
-def test_an_entry_moves_on_when_the_earliest_has_gone() -> None:
+def test_entry_moves_to_next_task_when_earliest_is_cancelled() -> None:
     old = make_batch(make_task(0, delay=600), make_task(1, delay=1200))
     at_ten = index.with_entry_moved(old, keys.time_of_epoch_minute(MINUTE + 10), "01")
     ended = transitions.cancel(old.tasks[0], facts(5))
@@ -201,7 +201,7 @@ def test_a_batch_with_nothing_left_is_not_woken() -> None:
     assert (new.due, new.generation) == (old.due, old.generation)
 
 
-def test_a_move_counts_what_is_left_and_its_earliest_deadline_again() -> None:
+def test_moving_entry_recomputes_count_and_earliest_deadline() -> None:
     old = make_batch(make_running(0, ttl=30), make_task(1, ttl=90), make_task(2))
     tasks = (transitions.complete(old.tasks[0], facts(1), output=1), old.tasks[1], old.tasks[2])
 
@@ -222,7 +222,7 @@ def test_an_entry_is_never_written_with_a_minute_in_the_past(at: float, delay: f
     assert wanted(put(old, later, at=at)).minute >= keys.minute_of(after(at))
 
 
-def test_an_entry_beside_its_batch_is_wanted_stale_or_early() -> None:
+def test_entry_state_is_current_stale_or_early() -> None:
     batch = index.with_entry_moved(
         make_batch(make_task()), keys.time_of_epoch_minute(MINUTE + 1), "ab"
     )
@@ -243,7 +243,7 @@ def test_an_entry_beside_its_batch_is_wanted_stale_or_early() -> None:
         assert index.entry_state(other, batch) is EntryState.STALE
 
 
-def test_an_entry_of_a_finished_batch_is_stale_unless_somebody_is_bringing_it_back() -> None:
+def test_entry_of_finished_batch_is_stale_unless_from_a_replay() -> None:
     old = make_batch(make_running())
     done = put(old, transitions.fail(old.tasks[0], facts(1), error="no"))
 
@@ -252,7 +252,7 @@ def test_an_entry_of_a_finished_batch_is_stale_unless_somebody_is_bringing_it_ba
     assert index.entry_state(wanted(replayed), done) is EntryState.EARLY
 
 
-def test_a_claim_holds_as_long_as_it_says_or_its_worker_later_says() -> None:
+def test_claim_expires_at_later_of_task_lease_and_worker_lease() -> None:
     task = make_running(at=0)
 
     assert index.claim_expires_at(task, {}) == after(60)
@@ -261,7 +261,7 @@ def test_a_claim_holds_as_long_as_it_says_or_its_worker_later_says() -> None:
     assert index.claim_expires_at(task, {"w2": after(90)}) == after(60)
 
 
-def test_a_claim_of_nobody_is_not_taken_for_one_that_holds_for_ever() -> None:
+def test_claim_without_worker_id_expires_with_its_own_lease() -> None:
     task = evolve(make_running(at=0), worker_id=None)
 
     assert index.claim_expires_at(task, {"": after(9999)}) == after(60)
@@ -275,7 +275,7 @@ def test_the_next_event_is_when_a_task_is_due_or_a_claim_lapses() -> None:
     assert index.next_attention_time(make_batch(make_any(TaskStatus.FAILED)), {}) is None
 
 
-def test_the_next_settling_is_a_deadline_or_the_lapse_of_a_claim() -> None:
+def test_next_deadline_or_lease_end_returns_the_earlier() -> None:
     batch = make_batch(make_task(0, delay=10, ttl=100), make_running(1, ttl=5), make_task(2))
 
     assert index.next_deadline_or_lease_end(batch, {}) == after(60)
@@ -347,9 +347,7 @@ def test_an_entry_that_is_parked_does_not_move_back_into_the_past() -> None:
     assert put(old, pending, old.tasks[1], at=300).due == MINUTE + 5
 
 
-def test_an_entry_that_is_parked_stays_when_one_of_the_running_ends_or_comes_back_much_later() -> (
-    None
-):
+def test_parked_entry_stays_when_a_task_finishes_or_is_due_much_later() -> None:
     old = parked_at(15, make_running(0), make_running(1))
     later = evolve(old.tasks[0], status=TaskStatus.PENDING, available_at=after(9999))
     done = transitions.complete(old.tasks[0], facts(400), output=1)

@@ -57,12 +57,12 @@ ONE = Entry(
 
 
 @given(ENTRIES)
-def test_the_key_of_an_entry_says_all_that_is_in_it(entry: Entry) -> None:
+def test_ready_entry_key_round_trips(entry: Entry) -> None:
     assert keys.parse_entry(entry.key) == entry
 
 
 @given(ENDED)
-def test_the_key_of_what_has_ended_says_all_that_is_in_it(ended: EndedKey) -> None:
+def test_ended_entry_key_round_trips(ended: EndedKey) -> None:
     assert keys.parse_ended(ended.key) == ended
 
 
@@ -79,7 +79,7 @@ def test_entries_sort_by_the_minute_at_which_they_are_due(found: list[Entry]) ->
         max_size=20,
     )
 )
-def test_what_ended_last_sorts_first(found: list[EndedKey]) -> None:
+def test_most_recently_ended_key_sorts_first(found: list[EndedKey]) -> None:
     in_order = sorted(found, key=lambda ended: ended.key)
 
     minutes = [ended.minute for ended in found]
@@ -140,7 +140,7 @@ HOSTILE = [
 
 
 @pytest.mark.parametrize("key", HOSTILE)
-def test_a_key_that_is_not_quite_ours_is_nobodys(key: str) -> None:
+def test_malformed_entry_key_is_not_parsed(key: str) -> None:
     assert key != ONE.key
     assert keys.parse_entry(key) is None
 
@@ -157,12 +157,12 @@ def test_a_key_that_is_not_quite_ours_is_nobodys(key: str) -> None:
         "ended/failed/9970545999/none",
     ],
 )
-def test_a_key_of_what_ended_that_is_not_quite_ours_is_nobodys(key: str) -> None:
+def test_malformed_ended_key_is_not_parsed(key: str) -> None:
     assert keys.parse_ended(key) is None
 
 
 @given(st.text(max_size=60) | st.text().map(lambda text: f"ready/0029454000/{text}"))
-def test_any_text_is_our_key_exactly_or_not_at_all(text: str) -> None:
+def test_arbitrary_text_round_trips_as_key_or_is_not_parsed(text: str) -> None:
     entry, ended = keys.parse_entry(text), keys.parse_ended(text)
 
     assert entry is None or entry.key == text
@@ -200,7 +200,7 @@ def test_the_prefix_of_a_first_entry_follows_from_the_id(first: Entry) -> None:
 
 
 @given(FIRST, MINUTES)
-def test_a_first_entry_lies_where_its_id_says_or_is_nobodys(first: Entry, minute: int) -> None:
+def test_first_entry_parses_only_at_the_minute_in_its_id(first: Entry, minute: int) -> None:
     elsewhere = evolve(first, minute=minute)
 
     assert keys.parse_entry(elsewhere.key) == (first if minute == first.minute else None)
@@ -216,7 +216,7 @@ def test_ids_differ_in_their_random_bits() -> None:
 
 
 @pytest.mark.parametrize("text", ["tasks/x.json", f"tasks/{ONE.batch_id}", f"{ONE.batch_id}.json"])
-def test_the_key_of_something_else_has_no_batch(text: str) -> None:
+def test_unrelated_key_has_no_batch_id(text: str) -> None:
     assert keys.batch_id_of(text) is None
 
 
@@ -233,7 +233,7 @@ def test_a_task_id_may_be_pasted_with_blanks_and_capitals() -> None:
 Kind = Enum("Kind", {"EMAIL": "email"}, type=str)
 
 
-def test_a_task_type_that_is_a_member_of_an_enum_is_its_text() -> None:
+def test_enum_task_type_uses_its_string_value() -> None:
     checked = keys.check_task_type(Kind["EMAIL"])
 
     assert type(checked) is str
@@ -253,7 +253,7 @@ def test_an_invalid_worker_id_makes_no_key(text: str) -> None:
 
 
 @given(MOMENTS)
-def test_a_moment_lies_in_its_minute(moment: datetime) -> None:
+def test_minute_of_rounds_down_to_the_minute(moment: datetime) -> None:
     start = keys.time_of_epoch_minute(keys.minute_of(moment))
 
     assert timedelta(0) <= moment - start < timedelta(minutes=1)

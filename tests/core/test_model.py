@@ -43,7 +43,7 @@ def test_all_but_pending_and_running_are_final() -> None:
     assert [status for status in TaskStatus if not status.is_final] == ["pending", "running"]
 
 
-def test_waits_grow_by_the_factor_up_to_the_cap() -> None:
+def test_retry_backoff_grows_exponentially_up_to_the_cap() -> None:
     policy = RetryPolicy(initial_seconds=1, factor=2, max_seconds=10, jitter=0)
 
     assert [policy.delay_seconds(n, 0.7) for n in (1, 2, 3, 4, 5, 99)] == [1, 2, 4, 8, 10, 10]
@@ -63,7 +63,9 @@ def test_waits_grow_by_the_factor_up_to_the_cap() -> None:
         (RetryPolicy(86400, max_seconds=200_000), [86400, 172_800, 200_000]),
     ],
 )
-def test_only_a_given_cap_shortens_the_first_wait(policy: RetryPolicy, waits: list[int]) -> None:
+def test_only_explicit_cap_shortens_first_retry_delay(
+    policy: RetryPolicy, waits: list[int]
+) -> None:
     stored = codec.encode_task(make_task(retry_policy=policy))
 
     assert [policy.delay_seconds(retry, 0) for retry in (1, 2, 3)] == waits
@@ -72,7 +74,7 @@ def test_only_a_given_cap_shortens_the_first_wait(policy: RetryPolicy, waits: li
 
 
 @given(POLICIES, st.integers(0, 10**6), st.floats(0, 1, exclude_max=True))
-def test_no_wait_overflows_exceeds_the_cap_or_is_negative(
+def test_retry_delay_never_overflows_exceeds_cap_or_is_negative(
     policy: RetryPolicy, retry: int, chance: float
 ) -> None:
     wait = policy.delay_seconds(retry, chance)
@@ -82,7 +84,7 @@ def test_no_wait_overflows_exceeds_the_cap_or_is_negative(
 
 
 @given(POLICIES, st.integers(1, 50), st.floats(0, 1, exclude_max=True))
-def test_jitter_only_shortens_a_wait_and_by_its_part_at_most(
+def test_jitter_shortens_retry_delay_by_at_most_its_fraction(
     policy: RetryPolicy, retry: int, chance: float
 ) -> None:
     longest = policy.delay_seconds(retry, 0)
@@ -114,7 +116,7 @@ def test_jitter_only_shortens_a_wait_and_by_its_part_at_most(
         ("factor", True),
     ],
 )
-def test_a_policy_that_makes_no_sense_is_refused_by_name(field: str, value: object) -> None:
+def test_invalid_retry_policy_is_rejected_by_name(field: str, value: object) -> None:
     with pytest.raises(ConfigurationError, match=field):
         RetryPolicy(**{field: value})  # type: ignore[arg-type]
 
@@ -150,7 +152,7 @@ def test_a_lease_has_lapsed_once_its_end_has_come() -> None:
     assert not make_task().is_lease_expired_at(START + timedelta(days=1))
 
 
-def test_the_result_is_the_output_or_an_error_that_says_what_became_of_it() -> None:
+def test_result_returns_output_or_raises_error_for_the_status() -> None:
     assert make_any(TaskStatus.COMPLETED).result() == "out"
     with pytest.raises(TaskFailed, match="broken"):
         make_any(TaskStatus.FAILED).result()
@@ -200,7 +202,7 @@ def test_a_batch_finds_its_tasks() -> None:
     assert batch.task("other") is None
 
 
-def test_what_a_person_prints_does_not_show_payloads_or_errors() -> None:
+def test_repr_hides_payloads_and_errors() -> None:
     task = evolve(
         make_any(TaskStatus.FAILED, input={"password": "s3cr3t"}),
         output="s3cr3t",

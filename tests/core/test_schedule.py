@@ -68,7 +68,7 @@ def test_planning_each_minute_through_the_end_of_summer_time_plans_each_run_once
 @pytest.mark.parametrize(
     "day", [datetime(2026, 3, 29, tzinfo=UTC), datetime(2026, 10, 25, tzinfo=UTC)], ids=str
 )
-def test_what_is_due_does_not_depend_on_when_one_looks(cron: str, day: datetime) -> None:
+def test_due_times_around_dst_do_not_depend_on_query_time(cron: str, day: datetime) -> None:
     """In the second 2:15 of a night, for example, the run of 2:30 is over."""
     berlin = schedule(cron=cron, timezone="Europe/Berlin", starts_at=day - timedelta(days=1))
     known = due_between(berlin, berlin.starts_at, day + timedelta(days=1))
@@ -95,7 +95,7 @@ def test_after_an_hour_without_planning_the_missed_runs_follow_the_policy(
     assert due[:missed] == [now - number * MINUTE for number in reversed(range(missed))]
 
 
-def test_a_year_of_missed_seconds_is_caught_up_with_the_latest_hundred() -> None:
+def test_catch_up_is_capped_at_the_latest_100_runs() -> None:
     now = START + timedelta(days=365)
     often = schedule(every_seconds=1.0, catch_up=CatchUp.ALL)
 
@@ -145,6 +145,6 @@ def test_a_run_expires_after_its_ttl_or_when_the_next_one_is_due() -> None:
         ({"cron": "@daily", "starts_at": datetime.min.replace(tzinfo=UTC)}, "outside the years"),
     ],
 )
-def test_a_schedule_that_makes_no_sense_is_refused(fields: dict[str, Any], says: str) -> None:
+def test_invalid_schedule_is_rejected(fields: dict[str, Any], says: str) -> None:
     with pytest.raises(InvalidOptions, match=says):
         schedule(**fields)

@@ -64,14 +64,14 @@ def test_an_invalid_time_is_refused_by_name(task: Task, ask: str, value: Any) ->
 
 
 @pytest.mark.parametrize("option", ["expires_at", "schedule_at"])
-def test_text_in_the_place_of_a_time_is_refused_with_the_remedy(option: str) -> None:
+def test_string_time_is_rejected_with_a_hint(option: str) -> None:
     queue = Queue(MemoryStore())
 
     with pytest.raises(InvalidOptions, match=rf"{option} must be a datetime.*fromisoformat"):
         queue.submit("ok", **{option: "2026-12-24T17:00:00Z"})  # type: ignore[misc]
 
 
-def test_a_task_that_expired_after_an_attempt_says_what_that_died_of() -> None:
+def test_task_expired_message_includes_last_error() -> None:
     never = str(TaskExpired("id", datetime(2026, 1, 1, tzinfo=UTC)))
     after = str(TaskExpired("id", datetime(2026, 1, 1, tzinfo=UTC), "ValueError: no"))
 

@@ -76,9 +76,7 @@ TRANSITIONS: dict[str, tuple[Transition, set[TaskStatus], type[InvalidTransition
 
 @pytest.mark.parametrize("status", TaskStatus)
 @pytest.mark.parametrize("name", TRANSITIONS)
-def test_a_move_is_made_from_the_statuses_that_allow_it_and_refused_from_all_others(
-    name: str, status: TaskStatus
-) -> None:
+def test_transition_is_allowed_only_from_its_source_statuses(name: str, status: TaskStatus) -> None:
     transition, allowed, error = TRANSITIONS[name]
     task = make_any(status)
 
@@ -296,7 +294,7 @@ def test_being_rescheduled_beyond_the_end_of_time_fails_and_says_so() -> None:
 # --- release, recover
 
 
-def test_a_task_that_is_released_is_as_it_was_and_due_at_once() -> None:
+def test_released_task_is_restored_and_due_immediately() -> None:
     back = transitions.release(make_running(ttl=10), facts(3))
 
     assert (back.status, back.attempt, back.lease_id) == (P, 0, None)
@@ -362,7 +360,7 @@ def test_an_operator_may_expire_a_pending_task_whatever_its_deadline() -> None:
     assert ended.history[-1].details["reason"] == "marked by an operator"
 
 
-def test_marking_what_the_same_write_has_just_expired_is_fine() -> None:
+def test_mark_expired_is_a_no_op_for_task_expired_in_same_write() -> None:
     ended = transitions.expire(make_task(ttl=0), facts(1))
 
     assert transitions.mark_expired(ended, facts(1)) is ended
@@ -389,7 +387,7 @@ def test_cancelling_twice_changes_nothing() -> None:
     assert transitions.cancel(requested, facts(5, by="bob")) is requested
 
 
-def test_a_running_task_is_only_asked_to_give_in() -> None:
+def test_cancelling_running_task_only_requests_cancellation() -> None:
     asked = transitions.cancel(make_running(), facts(1, by="ann"))
 
     assert (asked.status, asked.cancel_requested, asked.cancelled_by) == (R, True, "ann")
@@ -399,7 +397,7 @@ def test_a_running_task_is_only_asked_to_give_in() -> None:
     assert gave_in.cancelled_at == START + timedelta(seconds=2)
 
 
-def test_a_handler_that_takes_no_notice_ends_as_it_ends_with_the_flag_kept() -> None:
+def test_handler_that_ignores_cancellation_keeps_outcome_and_flag() -> None:
     asked = transitions.cancel(make_running(max_retries=0), facts(1))
 
     ends = [
@@ -455,7 +453,7 @@ def test_a_passed_deadline_must_be_replaced() -> None:
     assert again.history[-1].details == {"expires_at": rfc3339(later)}
 
 
-def test_archiving_lays_a_task_aside_once() -> None:
+def test_archive_is_idempotent() -> None:
     failed = make_any(F)
     aside = transitions.archive(failed, facts(5, by="ann"))
 
@@ -544,7 +542,7 @@ def test_a_running_task_is_left_alone_as_long_as_its_worker_lives() -> None:
 
 
 @pytest.mark.parametrize("status", [status for status in TaskStatus if status.is_final])
-def test_settling_leaves_what_has_ended_as_it_is(status: TaskStatus) -> None:
+def test_settle_leaves_finished_tasks_unchanged(status: TaskStatus) -> None:
     task = make_any(status, ttl=5)
 
     assert settled(task, 10**6) is task
@@ -556,7 +554,7 @@ def test_a_batch_with_nothing_to_settle_is_the_same_object() -> None:
     assert transitions.settle(batch, facts(5), {}) is batch
 
 
-def test_one_settling_heals_all_of_a_batch() -> None:
+def test_settle_expires_and_recovers_all_tasks_in_one_call() -> None:
     tasks = [make_task(0, ttl=10), make_task(1), make_running(2), make_running(3, max_retries=0)]
 
     after = transitions.settle(make_batch(*tasks), facts(60, chance=0.5), {})

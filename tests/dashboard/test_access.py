@@ -40,7 +40,7 @@ def test_without_the_token_nobody_changes_anything(queue: Queue) -> None:
     assert queue.get(task.id).status == "pending"
 
 
-def test_the_token_leaves_the_address_at_once_and_no_script_can_read_it(queue: Queue) -> None:
+def test_token_is_removed_from_url_and_hidden_from_scripts(queue: Queue) -> None:
     answer = Browser(Dashboard(queue, token=TOKEN)).send("GET", f"/queue?token={TOKEN}")
 
     assert (answer.status, answer.headers["Location"]) == (303, "/queue")
@@ -84,12 +84,12 @@ def test_a_dashboard_that_would_be_open_to_all_is_refused(queue: Queue) -> None:
         Dashboard(queue, viewer="ann")  # type: ignore[arg-type]
 
 
-def test_what_is_no_queue_is_refused_before_anyone_asks_for_a_page() -> None:
+def test_non_queue_argument_is_rejected_at_construction() -> None:
     with pytest.raises(ConfigurationError, match="as connect"):
         Dashboard("sqlite:///queue.db", token=TOKEN)  # type: ignore[arg-type]
 
 
-def test_a_viewer_of_another_kind_is_refused_with_what_to_return(queue: Queue) -> None:
+def test_wrong_viewer_return_type_is_rejected_with_a_hint(queue: Queue) -> None:
     browser = Browser(Dashboard(queue, viewer=lambda _: "ann"))  # type: ignore[arg-type, return-value]
 
     with pytest.raises(ConfigurationError, match="must return a Viewer or None, not 'ann'"):
@@ -99,12 +99,12 @@ def test_a_viewer_of_another_kind_is_refused_with_what_to_return(queue: Queue) -
 @pytest.mark.parametrize(
     "host", ["evil.example", "evil.example:8765", "127.0.0.1.evil.example", ""]
 )
-def test_a_name_that_was_bent_to_this_machine_leads_nowhere(browser: Browser, host: str) -> None:
+def test_dns_rebinding_host_header_is_rejected(browser: Browser, host: str) -> None:
     assert browser.open("/queue", host=host).status == 421
 
 
 @pytest.mark.parametrize("host", ["localhost", "LOCALHOST:80", "127.0.0.1:1", "[::1]:8765"])
-def test_this_machine_may_be_called_by_any_of_its_names(browser: Browser, host: str) -> None:
+def test_all_local_host_names_are_accepted(browser: Browser, host: str) -> None:
     assert browser.open("/queue", host=host).status == 200
 
 
@@ -154,14 +154,14 @@ def test_it_can_be_mounted_anywhere(queue: Queue, is_told: bool) -> None:
     assert answer.headers["Location"] == f"/tools/queue/tasks/{task.id}"
 
 
-def test_a_link_changes_nothing(browser: Browser, queue: Queue) -> None:
+def test_get_request_changes_nothing(browser: Browser, queue: Queue) -> None:
     task = queue.submit("mail")
 
     assert "Cancel 1 task?" in browser.open(f"/queue/change?do=cancel&id={task.id}").text
     assert queue.get(task.id).status == "pending"
 
 
-def test_where_it_is_read_only_there_is_nothing_to_press_and_nothing_is_changed(
+def test_read_only_mode_has_no_buttons_and_rejects_changes(
     queue: Queue,
 ) -> None:
     task = queue.submit("mail")
@@ -177,7 +177,7 @@ def test_where_it_is_read_only_there_is_nothing_to_press_and_nothing_is_changed(
     assert not queue.paused()
 
 
-def test_an_app_that_mounts_it_says_who_is_asking(
+def test_viewer_callback_identifies_and_authorizes_the_user(
     queue: Queue, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("INFO", "buquet.dashboard")
@@ -198,7 +198,7 @@ def test_other_methods_are_refused(browser: Browser, method: str) -> None:
     assert browser.send(method, "/queue").status == 405
 
 
-def test_a_form_without_end_is_read_only_so_far(browser: Browser, queue: Queue) -> None:
+def test_form_body_is_read_only_up_to_size_limit(browser: Browser, queue: Queue) -> None:
     task = queue.submit("mail")
     body = b"x=" + b"1" * MAX_FORM_BYTES + f"&do=cancel&id={task.id}".encode()
 

@@ -28,7 +28,7 @@ def contrast(one: str, other: str) -> float:
 
 
 @pytest.mark.parametrize("scheme", [0, 1], ids=["light", "dark"])
-def test_all_words_stand_out_from_what_is_behind_them(scheme: int) -> None:
+def test_text_has_enough_contrast(scheme: int) -> None:
     style = STATIC_FILES["style.css"][1].decode()
     found = re.findall(r"--(\w+): light-dark\((#\w{6}), (#\w{6})\);", style)
     colours = {name: pair[scheme] for name, *pair in found}

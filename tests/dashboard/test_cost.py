@@ -64,7 +64,7 @@ def test_fifty_open_pages_cost_as_much_as_one(
         clock.advance(REFRESH_SECONDS)
 
 
-def test_a_look_that_costs_much_is_not_taken_again_soon(
+def test_expensive_overview_is_cached_longer(
     browser: Browser, queue: Queue, store: FaultyStore, clock: FakeClock
 ) -> None:
     for _ in range(100):
@@ -99,7 +99,7 @@ def test_of_many_failures_only_a_sample_is_read(
     assert spent(store).total() <= 150
 
 
-def test_a_store_that_is_unavailable_is_asked_once_for_all(
+def test_unavailable_store_is_queried_once_for_all_pages(
     browser: Browser, store: FaultyStore
 ) -> None:
     store.fail_before(1, StoreUnavailable("The store is away."))
@@ -110,7 +110,7 @@ def test_a_store_that_is_unavailable_is_asked_once_for_all(
 
 
 @pytest.mark.long
-def test_a_search_for_what_is_rare_ends_and_says_so(
+def test_search_for_rare_tasks_stops_at_its_budget_and_says_so(
     browser: Browser, queue: Queue, store: FaultyStore
 ) -> None:
     for _ in range(MAX_STORE_REQUESTS_PER_PAGE + 10):
@@ -137,7 +137,7 @@ def test_the_page_of_a_task_costs_two_reads(
         assert spent(store) == {"get": 2}
 
 
-def test_nobody_who_may_not_look_costs_anything(queue: Queue, store: FaultyStore) -> None:
+def test_unauthorized_requests_make_no_store_requests(queue: Queue, store: FaultyStore) -> None:
     stranger = Browser(Dashboard(queue, token=TOKEN))
     spent(store)
 

@@ -38,7 +38,7 @@ def assert_harmless(page: Answer) -> None:
     assert "\x1b" not in page.html
 
 
-def test_no_words_of_others_become_part_of_a_page(browser: Browser, queue: Queue) -> None:
+def test_untrusted_text_is_html_escaped(browser: Browser, queue: Queue) -> None:
     worker = Worker(queue, check=False)
 
     @worker.task("mail", max_retries=0)
@@ -104,14 +104,14 @@ def test_no_words_of_others_become_part_of_a_page(browser: Browser, queue: Queue
         "/queue/tasks/%ff%fe",
     ],
 )
-def test_no_address_becomes_part_of_a_page(browser: Browser, url: str) -> None:
+def test_request_url_cannot_inject_html(browser: Browser, url: str) -> None:
     page = browser.open(url)
 
     assert page.status in (200, 400, 404)
     assert_harmless(page)
 
 
-def test_a_report_without_sense_spoils_no_chart(browser: Browser, queue: Queue) -> None:
+def test_invalid_worker_counts_do_not_break_the_chart(browser: Browser, queue: Queue) -> None:
     now = int(queue.now().timestamp() // 60)
     write_heartbeat(queue, ended=(Ended(now, 2**62, failed=-5), Ended(now - 1, 1), Ended(2**60, 1)))
 
@@ -122,7 +122,7 @@ def test_a_report_without_sense_spoils_no_chart(browser: Browser, queue: Queue) 
     assert all(0 < int(each["height"]) <= 100 for each in page.elements("rect"))
 
 
-def test_every_answer_forbids_all_but_its_own_script_and_style(browser: Browser) -> None:
+def test_every_response_has_strict_content_security_policy(browser: Browser) -> None:
     script = browser.open("/queue").html.partition("<script>")[2].partition("</script>")[0]
     digest = b64encode(sha256(script.encode()).digest()).decode()
     for url in ("/", "/queue", "/style.css", "/nothing", "/?token=wrong"):

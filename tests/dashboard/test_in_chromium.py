@@ -102,9 +102,7 @@ def test_a_task_is_found_and_changed_in_every_way(site: Site, queue: Queue) -> N
     assert queue.get(site.path.rpartition("/")[2]).input == {"to": "51@example.org"}
 
 
-def test_selected_tasks_and_all_that_fit_are_changed_after_a_question(
-    site: Site, queue: Queue
-) -> None:
+def test_selected_or_all_matching_tasks_change_after_confirmation(site: Site, queue: Queue) -> None:
     first, second, third = fail_tasks(queue, "a", "b", "c")
     waits = queue.submit("mail").id
 
@@ -166,7 +164,9 @@ def test_a_double_click_submits_one_task(queue: Queue, window: Chromium) -> None
     assert len(forms) == 1
 
 
-def test_the_way_back_ticks_no_other_task(site: Site, queue: Queue, clock: FakeClock) -> None:
+def test_back_button_does_not_select_other_tasks(
+    site: Site, queue: Queue, clock: FakeClock
+) -> None:
     """Browsers fill in forms again by the order of their fields, and tasks move on in a list."""
     ticked, *_ = (queue.submit("old").id for _ in range(3))
     site.open("/queue/tasks")
@@ -182,7 +182,7 @@ def test_the_way_back_ticks_no_other_task(site: Site, queue: Queue, clock: FakeC
     assert set(site.window.run(f"return {ticks}")) <= {ticked}
 
 
-def test_all_is_done_by_keyboard(site: Site, queue: Queue, clock: FakeClock) -> None:
+def test_dashboard_is_operable_by_keyboard(site: Site, queue: Queue, clock: FakeClock) -> None:
     fail_tasks(queue, LONG)
     queue.submit_many([("mail", n) for n in range(25)])
     queue.schedules.save("nightly", "mail", cron="@daily")
@@ -232,7 +232,7 @@ def test_every_page_is_readable_on_each_screen_and_breaks_no_rule(
             assert site.window.faults() == [], (page, width, scheme)
 
 
-def test_a_page_refreshes_itself_in_the_hands_of_people(
+def test_auto_refresh_keeps_focus_and_survives_an_outage(
     site: Site, queue: Queue, store: FaultyStore, clock: FakeClock
 ) -> None:
     queue.submit("mail")

@@ -134,7 +134,7 @@ def test_the_overview_of_a_bucket_marks_estimates(
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(n, marks=pytest.mark.long) for n in (1, 2))])
-def test_sql_counts_what_reading_every_batch_counts(
+def test_sql_stats_match_stats_from_reading_every_batch(
     tmp_path: Path, clock: FakeClock, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
     chance = random.Random(seed)
@@ -196,7 +196,7 @@ def test_a_list_says_when_it_has_seen_only_some_keys(
 
 
 @pytest.mark.parametrize("release", RELEASES)
-def test_sql_counts_the_queue_of_a_release(
+def test_sql_stats_are_correct_for_queues_of_earlier_releases(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, release: str
 ) -> None:
     recorded = load("queues", release)

@@ -47,7 +47,7 @@ def test_tasks_are_found_by_each_filter(browser: Browser, queue: Queue, clock: F
     assert found("worker=nobody") == set()
 
 
-def test_a_filter_without_sense_is_explained_beside_it(browser: Browser) -> None:
+def test_invalid_filter_shows_an_inline_error(browser: Browser) -> None:
     page = browser.open("/queue/tasks?since=yesterday&type=mail")
 
     assert page.status == 400
@@ -85,7 +85,7 @@ def test_tasks_are_sorted_by_a_column_over_all_pages(
     assert pages("nonsense") == pages("-Changed")
 
 
-def test_tasks_without_an_attempt_are_those_with_the_fewest(browser: Browser, queue: Queue) -> None:
+def test_unstarted_tasks_sort_as_having_fewest_attempts(browser: Browser, queue: Queue) -> None:
     (failed,) = fail_tasks(queue, 1)
     waits = queue.submit("mail").id
 
@@ -136,9 +136,7 @@ def test_selected_tasks_are_changed_after_a_confirmation(browser: Browser, queue
     ]
 
 
-def test_all_that_fit_the_filters_are_changed_after_a_confirmation(
-    browser: Browser, queue: Queue
-) -> None:
+def test_all_matching_tasks_are_changed_after_confirmation(browser: Browser, queue: Queue) -> None:
     first, second, other = fail_tasks(queue, "ann at a", "bob at a", "eve at b")
 
     asked = browser.open("/queue/change?which=all&error=at a&do=replay")
@@ -154,7 +152,7 @@ def test_all_that_fit_the_filters_are_changed_after_a_confirmation(
     assert queue.get(first).expires_at == queue.now() + timedelta(hours=1)
 
 
-def test_what_fits_later_is_not_changed_by_an_older_confirmation(
+def test_old_confirmation_skips_tasks_that_match_only_later(
     browser: Browser, queue: Queue, clock: FakeClock
 ) -> None:
     old = queue.submit("mail").id
@@ -168,7 +166,7 @@ def test_what_fits_later_is_not_changed_by_an_older_confirmation(
     assert [queue.get(each).status for each in (old, young)] == ["cancelled", "pending"]
 
 
-def test_what_comes_after_the_confirmation_is_not_changed_by_it(
+def test_confirmation_skips_tasks_submitted_or_started_since(
     browser: Browser, queue: Queue, clock: FakeClock
 ) -> None:
     seen, runs = (queue.submit("mail").id for _ in range(2))
@@ -212,7 +210,7 @@ def test_a_task_is_found_by_its_id(browser: Browser, queue: Queue) -> None:
     assert browser.open("/queue/tasks?task=nothing").status == 404
 
 
-def test_what_takes_too_long_goes_on_with_another_click(
+def test_long_bulk_change_offers_a_continue_button(
     browser: Browser, queue: Queue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(changes, "TASKS_PER_CHUNK", 2)
@@ -230,7 +228,7 @@ def test_what_takes_too_long_goes_on_with_another_click(
     assert "0 tasks resubmitted" in browser.post("/queue/change", form).text
 
 
-def test_of_many_it_says_which_could_not_be_changed(browser: Browser, queue: Queue) -> None:
+def test_bulk_change_lists_tasks_it_could_not_change(browser: Browser, queue: Queue) -> None:
     failed, waits, runs = *fail_tasks(queue, 1), queue.submit("mail").id, queue.submit("mail").id
     claim_task(queue, runs)
     form = [("id", failed), ("id", waits), ("id", runs), ("do", "cancel")]
@@ -252,7 +250,7 @@ def test_of_many_it_says_which_could_not_be_changed(browser: Browser, queue: Que
         ([("do", "cancel"), ("which", "all"), ("status", "odd")], "Unknown status 'odd'"),
     ],
 )
-def test_a_form_without_sense_is_explained(
+def test_invalid_form_shows_an_error(
     browser: Browser, form: list[tuple[str, str]], text: str
 ) -> None:
     page = browser.post("/queue/change", form)
@@ -291,7 +289,7 @@ def test_types_are_paused_and_resumed(browser: Browser, queue: Queue) -> None:
         ({}, [], "Everything is paused until"),
     ],
 )
-def test_a_pause_shows_its_end_and_can_be_made_to_last(browser, queue, scope, field, told):
+def test_timed_pause_shows_its_end_and_can_be_made_indefinite(browser, queue, scope, field, told):
     queue.pause(**scope, duration=300)
     page = " ".join(browser.open("/queue").text.split())
     assert told in page

@@ -26,7 +26,7 @@ def test_the_short_id_of_a_list_leads_to_its_task(browser: Browser, queue: Queue
         assert browser.open(f"/queue/tasks?task={quote(short_id(task.id))}").url.endswith(task.id)
 
 
-def test_none_is_a_deadline(browser: Browser, queue: Queue) -> None:
+def test_replay_form_accepts_none_as_ttl(browser: Browser, queue: Queue) -> None:
     task = queue.cancel(queue.submit("mail").id)
 
     browser.post("/queue/change", [("do", "replay"), ("id", task.id), ("ttl", "None")])
@@ -251,7 +251,7 @@ def test_replay_and_resubmit_are_explained_beside_their_buttons(browser, queue):
 
 
 @pytest.mark.parametrize("page", ["tasks", "report"])
-def test_an_empty_page_has_the_spellings_to_try(browser, page):
+def test_empty_results_suggest_alternative_filters(browser, page):
     text = browser.open(f"/queue/{page}?type=%3Cb%3E&arg=order%3D7").text
 
     assert 'try *.<b> instead. For a string or a Decimal, try order="7" instead.' in text

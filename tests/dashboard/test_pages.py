@@ -42,7 +42,7 @@ def test_the_overview_names_the_pauses_above_its_counts(browser: Browser, queue:
     assert re.search(r"Paused: queue bulk, mail until \S+ \(in 5m\)", top)
 
 
-def test_the_overview_sums_up_all_types_and_warns_if_nobody_works(
+def test_overview_totals_all_types_and_warns_without_workers(
     browser: Browser, queue: Queue, clock: FakeClock
 ) -> None:
     queue.submit("mail", ttl_seconds=60)
@@ -172,7 +172,7 @@ def test_a_task_is_cancelled_with_one_click(browser: Browser, queue: Queue) -> N
     assert queue.get(task.id).status == "cancelled"
 
 
-def test_the_chart_keeps_what_workers_have_ended_that_have_stopped_since(
+def test_chart_keeps_counts_of_stopped_workers(
     browser: Browser, queue: Queue, clock: FakeClock
 ) -> None:
     now = minute_of(queue.now())

@@ -30,9 +30,7 @@ def contract(container: str) -> list[str]:
 
 
 @pytest.mark.parametrize(("name", "container"), [("layers", "buquet"), ("worker", "buquet.worker")])
-def test_a_picture_has_the_lines_of_its_contract_from_top_to_bottom(
-    name: str, container: str
-) -> None:
+def test_layer_diagram_matches_import_contract(name: str, container: str) -> None:
     (picture,) = blocks(ARCHITECTURE, name)
     drawn = [set(re.findall(r"\w+", line)) for line in picture.splitlines()]
     layers = [set(layer.split(" | ")) for layer in contract(container)]

@@ -182,7 +182,7 @@ def assert_dealt_with(visitors: dict[str, Task], queue: Queue) -> None:
     assert after.expires_at == before.expires_at + timedelta(seconds=120)
 
 
-def test_the_code_that_was_promised_runs_to_the_letter(
+def test_promised_api_examples_run_verbatim(
     stage: Stage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     visitors = Visitors(stage, "process")

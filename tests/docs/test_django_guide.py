@@ -31,7 +31,7 @@ buquet worker mysite.worker:worker --burst
 
 
 @pytest.mark.long
-def test_the_site_of_the_page_does_what_the_page_says(
+def test_example_site_behaves_as_documented(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, moto: S3Server
 ) -> None:
     start, first, commands = blocks(PAGE, "sh")

@@ -39,7 +39,7 @@ def named() -> Iterator[tuple[str, str]]:
                 yield cells[-1].strip("`"), name
 
 
-def test_every_file_on_the_way_exists() -> None:
+def test_files_named_in_architecture_doc_exist() -> None:
     files = FILE.findall(ARCHITECTURE.read_text("utf-8"))
 
     assert len(files) > 30
@@ -47,7 +47,7 @@ def test_every_file_on_the_way_exists() -> None:
 
 
 @pytest.mark.parametrize(("file", "name"), sorted(set(named())))
-def test_every_function_on_the_way_is_in_its_file(file: str, name: str) -> None:
+def test_functions_named_in_architecture_doc_are_in_their_files(file: str, name: str) -> None:
     assert callable(attrgetter(name)(module_of(file)))
 
 

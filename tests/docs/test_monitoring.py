@@ -76,7 +76,7 @@ def test_the_page_explains_every_metric_and_no_other() -> None:
     }
 
 
-def test_there_are_a_board_and_alerts() -> None:
+def test_monitoring_dashboard_and_alerts_exist() -> None:
     assert len(BOARD) > 8
     assert len(RULES) > 4
     assert Path(MONITORING).is_dir()

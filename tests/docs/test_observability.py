@@ -146,7 +146,7 @@ if __name__ == "__main__":
 
 
 @pytest.mark.long
-def test_each_event_has_what_its_own_attempt_or_hook_has_set_and_nothing_else(tmp_path):
+def test_sentry_scope_is_isolated_per_attempt_and_hook(tmp_path):
     _, events = run_with_sentry(tmp_path, MARKING)
 
     assert len(events) == 10 + 10 + 3

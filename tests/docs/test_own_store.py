@@ -139,7 +139,7 @@ def test_a_sites_copy_has_the_options_of_its_plugin(url):
 
 
 @pytest.mark.long
-def test_every_command_that_ends_works_and_shows_no_password(url, tmp_path):
+def test_one_shot_commands_work_and_show_no_password(url, tmp_path):
     queue = connect()
     late = queue.submit("mail", ttl_seconds=0).id
     task = queue.submit("mail", delay=3600).id
@@ -181,7 +181,7 @@ def test_every_command_that_ends_works_and_shows_no_password(url, tmp_path):
     ("command", "text"),
     [("dashboard --port=0", "http://"), ("sweeper", "1 task ready"), ("tail --since=1h", "mail")],
 )
-def test_the_commands_that_go_on_work(command, text):
+def test_long_running_commands_work(command, text):
     task = connect().submit("mail")
     words = [sys.executable, "-m", "buquet", *command.split()]
     with subprocess.Popen(

@@ -203,7 +203,7 @@ def test_configuration_files_that_are_shown_can_be_used(
 
 
 @pytest.mark.parametrize("path", DOCUMENTS, ids=name_of)
-def test_no_block_is_in_a_language_that_no_test_reads(path: Path) -> None:
+def test_code_blocks_use_only_known_languages(path: Path) -> None:
     shown = {"", "sh", "text", "mermaid"}
     read = {"python", "ini", "json", "yaml", "toml", "dockerfile", "layers", "worker", "promql"}
     is_played = path.name in ("tutorial.md", "troubleshooting.md", "cli.md") or path == README

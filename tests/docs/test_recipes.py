@@ -154,7 +154,7 @@ def test_tasks_that_run_together_each_get_their_own_log_lines(follow, monkeypatc
 
 
 @pytest.mark.parametrize("backlog", ["import_row", "send_newsletter"])
-def test_a_tenant_passes_a_backlog_that_then_gets_every_thread(follow, backlog):
+def test_small_tenant_overtakes_backlog_which_then_gets_every_thread(follow, backlog):
     recipe = follow("Fairness between tenants")
     inputs = {"import_row": {"customer_id": 1, "row": 1}, "send_newsletter": {"address": "a"}}
     getattr(recipe, backlog).submit_many([inputs[backlog]] * 1000)
@@ -213,7 +213,7 @@ def test_retries_wait_as_listed(follow):
 
 
 @pytest.mark.parametrize("response", [b"HTTP/1.0 200 OK\r\n\r\n", b""], ids=["up", "down"])
-def test_a_monitor_hears_only_of_completed_runs(follow, server, monkeypatch, response):
+def test_monitor_is_notified_only_of_completed_runs(follow, server, monkeypatch, response):
     recipe = follow("A cron monitor")
     monkeypatch.setenv("MONITOR_URL", f"http://127.0.0.1:{server.getsockname()[1]}/nightly")
     recipe.worker.task("other")(lambda _: None)

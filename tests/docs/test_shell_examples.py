@@ -13,7 +13,7 @@ CLI = ROOT / "docs" / "cli.md"
 SQLITE = ROOT / "docs" / "sqlite.md"
 
 
-def test_the_first_commands_show_what_the_page_does(tmp_path):
+def test_first_commands_print_the_documented_output(tmp_path):
     (block,) = blocks(CLI, "console")
 
     with Terminals(tmp_path) as terminals:

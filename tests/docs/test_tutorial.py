@@ -37,7 +37,7 @@ def follow(text: str, folder: Path) -> None:
 
 
 @pytest.mark.long
-def test_on_sqlite_each_command_shows_what_the_page_does(folder: Path) -> None:
+def test_commands_print_the_documented_output_on_sqlite(folder: Path) -> None:
     on_sqlite, steps, _ = parts()
 
     follow(on_sqlite + steps, folder)
@@ -46,7 +46,7 @@ def test_on_sqlite_each_command_shows_what_the_page_does(folder: Path) -> None:
 
 
 @pytest.mark.long
-def test_on_moto_the_same_commands_show_the_same(folder: Path) -> None:
+def test_commands_print_the_documented_output_on_moto(folder: Path) -> None:
     on_sqlite, steps, on_moto = parts()
     (port,) = free_ports(1)
     on_moto = on_moto.replace("9000", str(port))

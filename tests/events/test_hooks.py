@@ -29,7 +29,7 @@ def _raiser(error: type[BaseException]) -> Callable[..., None]:
 
 
 @pytest.mark.parametrize("error", RAISED)
-def test_a_hook_that_raises_keeps_no_other_from_its_turn_and_is_logged(
+def test_failing_hook_is_logged_and_other_hooks_still_run(
     error: type[BaseException], caplog: pytest.LogCaptureFixture
 ) -> None:
     world = World()
@@ -75,7 +75,7 @@ def test_hooks_run_for_a_task_that_a_unique_submit_has_found_expired(submit: str
     assert called == [task.id]
 
 
-def test_observing_a_commit_calls_no_hook_before_it_is_time() -> None:
+def test_hooks_of_a_commit_wait_for_run_pending() -> None:
     world = World()
     queue = world.queue()
     called: list[str] = []
@@ -90,7 +90,7 @@ def test_observing_a_commit_calls_no_hook_before_it_is_time() -> None:
     assert called == [task.id]
 
 
-def test_what_interrupts_the_thread_and_not_the_hook_goes_further(
+def test_task_timeout_and_main_thread_interrupt_propagate_from_hook(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     hooks = HookRunner(SystemClock())
@@ -129,7 +129,7 @@ def _in_thread(act: Callable[[], Any]) -> Any:
 
 
 @pytest.mark.parametrize("immediate", [False, True, "eager"])
-def test_a_cancel_tells_the_queue_and_the_registry_of_the_task_and_its_dependent(immediate):
+def test_cancel_calls_queue_and_registry_hooks_for_task_and_dependent(immediate):
     queue, tasks, told = connect("memory:", immediate=immediate), Registry(), []
     job = tasks.task("job")(lambda: None)
     Worker(queue, tasks)
@@ -144,7 +144,7 @@ def test_a_cancel_tells_the_queue_and_the_registry_of_the_task_and_its_dependent
     assert told == [(who, task.id) for task in (first, second) for who in ("queue", "registry")]
 
 
-def test_a_starting_worker_tells_of_the_runs_of_a_schedule_that_it_changes():
+def test_starting_worker_calls_hooks_for_runs_of_changed_schedule():
     queue, told = connect("memory:", clock=FakeClock()), []
 
     def deploy(every):
@@ -229,7 +229,7 @@ def test_a_stream_that_is_closed_early_runs_the_hooks_of_what_it_has_written_ahe
     assert late.threads == [threading.current_thread()] * 2
 
 
-def test_a_block_runs_the_hooks_of_the_threads_that_work_for_it():
+def test_running_pending_on_exit_runs_hooks_of_helper_threads():
     late = LateTasks()
     other_queue = connect("memory:")
 

@@ -66,7 +66,7 @@ def test_the_time_an_attempt_took_is_measured_from_its_claim(world: World) -> No
     assert sample("task_duration_seconds_sum", "slow") - before == pytest.approx(7)
 
 
-def test_what_is_near_its_deadline_is_known_from_the_last_sweep(world: World) -> None:
+def test_near_deadline_gauge_comes_from_last_sweep(world: World) -> None:
     queue = world.queue()
     queue.submit_many([("ok", number) for number in range(3)], ttl_seconds=120)
     queue.submit("ok", 1, ttl_seconds=9999)
@@ -111,7 +111,7 @@ def test_a_worker_that_died_is_reported_by_its_host_until_its_record_is_deleted(
     assert lapsed == [0, 1, 1, 0]
 
 
-def test_a_process_that_leaves_the_sweep_to_another_reports_nothing_of_its_own() -> None:
+def test_sweeper_without_the_lock_clears_its_gauges() -> None:
     world = World(FakeClock(sleeping_advances=False))
     queue, minute = world.queue(), timedelta(minutes=1)
     queue.submit("ok", 1)

@@ -45,7 +45,7 @@ def kept_as_placed(monkeypatch):
     return agrees
 
 
-def test_kept_places_are_right_beside_limits_pauses_and_crashes(kept_as_placed):
+def test_cached_order_is_correct_with_limits_pauses_and_crashes(kept_as_placed):
     for seed in range(14):
         assert run_seed(seed, "progress").violation is None
 
@@ -53,7 +53,7 @@ def test_kept_places_are_right_beside_limits_pauses_and_crashes(kept_as_placed):
     assert kept_as_placed[True] > 100
 
 
-def test_kept_places_are_right_as_deadlines_near_and_a_peer_is_stuck(fleet, kept_as_placed):
+def test_cached_order_is_correct_with_near_deadlines_and_stuck_peer(fleet, kept_as_placed):
     fleet.start(threads=1)
     fleet.submit(3600)
     fleet.run(1)
@@ -68,7 +68,7 @@ def test_kept_places_are_right_as_deadlines_near_and_a_peer_is_stuck(fleet, kept
     assert kept_as_placed[True] > 1000
 
 
-def test_scans_do_not_place_a_backlog_again(fleet, monkeypatch):
+def test_scans_do_not_push_backlog_onto_ready_queue_again(fleet, monkeypatch):
     push, pushed = ready_queue.ReadyQueue.push, []
     monkeypatch.setattr(
         ready_queue.ReadyQueue, "push", lambda *each: pushed.append(each) or push(*each)
@@ -94,13 +94,13 @@ PLANTED_FAULTS = [
         "a batch keeps its place as its deadline nears",
         f"{QUEUE}.ReadyQueue.remove_reorderable",
         _whatever_the_deadline,
-        test_kept_places_are_right_as_deadlines_near_and_a_peer_is_stuck,
+        test_cached_order_is_correct_with_near_deadlines_and_stuck_peer,
     ),
     caught(
         "a batch keeps its place when it is overtaken",
         f"{QUEUE}.ReadyQueue.remove_reorderable",
         with_altered("_reached_due_times", [{}]),
-        test_kept_places_are_right_as_deadlines_near_and_a_peer_is_stuck,
+        test_cached_order_is_correct_with_near_deadlines_and_stuck_peer,
     ),
 ]
 

@@ -142,7 +142,7 @@ def test_a_time_limit_must_be_a_positive_duration(cron, max_time):
 
 @pytest.mark.parametrize("task_type", ["hourly", "local"])
 @pytest.mark.parametrize("batch_size", [1, 40])
-def test_a_burst_does_not_sit_out_a_slow_rate(fleet, cron, monkeypatch, task_type, batch_size):
+def test_burst_does_not_wait_for_slow_rate_limit(fleet, cron, monkeypatch, task_type, batch_size):
     monkeypatch.setattr(table, "MAX_CANDIDATES", 200 if batch_size > 1 else 20)
     fleet.queue.submit_many([(task_type, 0)] * 40, batch_size=batch_size)
 
@@ -205,7 +205,7 @@ def test_a_stop_between_two_bursts_does_not_empty_the_second(fleet, cron):
     cron.run(burst=False)  # which would never end
 
 
-def test_a_stop_counts_as_soon_as_a_second_burst_has_begun(fleet, cron, monkeypatch):
+def test_stop_at_start_of_second_burst_takes_effect(fleet, cron, monkeypatch):
     cron.run()
     fleet.submit(0)
     run_until = cron.worker._run_until  # a site's worker relays its outbox in there

@@ -53,7 +53,7 @@ def test_a_handler_soon_sees_a_cancel_and_no_other_batch_is_read(fleet, within, 
     assert (fleet.ended, other) == (1, [])
 
 
-def test_more_cancels_than_notes_arrive_as_soon(fleet, within):
+def test_cancellations_beyond_control_record_capacity_arrive_promptly(fleet, within):
     fleet.handler = partial(until_cancelled, fleet)
     ids = [fleet.submit(0) for _ in range(24)]
     fleet.start(3)
@@ -202,7 +202,7 @@ def test_a_slow_read_from_before_a_pause_lets_no_prefetched_task_start(fleet, mo
 @pytest.mark.parametrize(
     ("state", "dollars"), [("idle", 0), ("others are paused", 0), ("busy", 0.6), ("paused", 0.6)]
 )
-def test_what_the_reads_cost_beyond_those_of_heartbeats_and_sweeps(fleet, state, dollars):
+def test_control_record_reads_stay_within_monthly_cost(fleet, state, dollars):
     if state == "busy":
         fleet.submit(1000)
     if state.endswith("paused"):

@@ -41,14 +41,14 @@ def test_steady_traffic_costs_the_same_for_any_fleet(workers, rate, takes, secon
     assert found["least share"] >= 0.25
 
 
-def test_not_everybody_wakes_for_a_delayed_task():
+def test_delayed_task_does_not_wake_every_worker():
     found = measure(16, rate=2, delay=10, seconds=45)
 
     assert found["million"] <= 35
     assert found["p99"] <= 0.5
 
 
-def test_a_trickle_for_a_small_fleet():
+def test_monthly_cost_of_small_fleet_with_light_traffic():
     with without_journal():
         assert measure(4, rate=0.2, seconds=300)["month"] <= 32
 
@@ -133,7 +133,7 @@ PLANTED_FAULTS = [
         "every worker wakes for a delayed task",
         f"{SCANS}._parse",
         with_altered("_is_remote", False),
-        test_not_everybody_wakes_for_a_delayed_task,
+        test_delayed_task_does_not_wake_every_worker,
     ),
 ]
 

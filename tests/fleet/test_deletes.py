@@ -31,7 +31,7 @@ def stall_a_delete(fleet):
 
 
 @pytest.mark.parametrize(("rate", "takes"), [(5, 0.25), (0.25, 20)])
-def test_only_threads_of_their_own_delete_entries(fleet, rate, takes):
+def test_entries_are_deleted_only_by_dedicated_threads(fleet, rate, takes):
     threads = set()
 
     def note(request):

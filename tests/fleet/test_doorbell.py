@@ -37,7 +37,7 @@ def quiet(fleet):
         (16, 5, 25),
     ],
 )
-def test_an_idle_month(workers, poll_max, most):
+def test_monthly_cost_of_idle_fleet(workers, poll_max, most):
     assert measure(workers, poll_max=poll_max, seconds=600)["month"] <= most
 
 
@@ -77,7 +77,7 @@ def test_rings_cost_a_busy_queue_next_to_nothing(workers, rate, seconds):
     ],
     ids=str,
 )
-def test_steady_traffic_of_producers_that_do_not_ring_or_cannot_read(
+def test_producers_without_full_doorbell_use_add_little_cost_or_latency(
     workers, rate, seconds, producer
 ):
     # A worker joins the turns once one of its watches has won a task, which may take minutes.
@@ -104,7 +104,7 @@ def test_each_task_of_a_short_run_starts_soon(quiet, workers, apart):
     assert max(fleet.waits.get(each, 99) for each in ids) <= 1.6
 
 
-def test_a_covered_task_starts_when_the_cover_ends(quiet):
+def test_task_submitted_in_ring_window_starts_when_it_ends(quiet):
     fleet = quiet()
     fleet.submit(0, "other")
     fleet.submit(0, "other")
@@ -214,14 +214,14 @@ PLANTED_FAULTS = [
         "an idle worker does not rely on the doorbell",
         f"{RINGS}.Rings.covered_until",
         returns(math.inf),
-        test_an_idle_month,
+        test_monthly_cost_of_idle_fleet,
         workers=4,
     ),
     caught(
         "no poll after a cover's end",
         f"{RINGS}.Rings.covered_until",
         returns(0.0),
-        test_a_covered_task_starts_when_the_cover_ends,
+        test_task_submitted_in_ring_window_starts_when_it_ends,
     ),
     caught(
         "no ring covers later entries",
@@ -233,7 +233,7 @@ PLANTED_FAULTS = [
         "each ring on a busy queue makes all workers poll",
         f"{RINGS}.RINGING_UNTIL_BUSY_SECONDS",
         math.inf,
-        test_steady_traffic_of_producers_that_do_not_ring_or_cannot_read,
+        test_producers_without_full_doorbell_use_add_little_cost_or_latency,
         workers=4,
         producer={"denied": ["get"]},
     ),
@@ -241,7 +241,7 @@ PLANTED_FAULTS = [
         "a denied ring is repeated",
         "ledger.doorbell.PAUSE_AFTER_REFUSAL_SECONDS",
         0,
-        test_steady_traffic_of_producers_that_do_not_ring_or_cannot_read,
+        test_producers_without_full_doorbell_use_add_little_cost_or_latency,
         producer={"denied": ["get", "put"], "producers": 16},
     ),
     caught(

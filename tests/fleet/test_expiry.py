@@ -39,7 +39,7 @@ class Busy:
 
 
 @pytest.mark.parametrize("workers", [1, 3])
-def test_whatever_a_task_waits_for(fleet, workers):
+def test_task_expires_on_time_whatever_it_waits_for(fleet, workers):
     fleet.queue.pause("paused")
     busy = Busy(fleet, workers, types=["work", "paused"])
     fleet.run(0.3)
@@ -57,7 +57,7 @@ def test_whatever_a_task_waits_for(fleet, workers):
     assert {each: fleet.queue.get(each).expiry_reason for each in reasons} == reasons
 
 
-def test_a_task_that_waits_for_a_limit(fleet):
+def test_task_waiting_for_a_limit_expires_on_time(fleet):
     busy = Busy(fleet, 1, limits={"concurrency": 1})
 
     task = fleet.submit(0, ttl_seconds=7)
@@ -67,7 +67,7 @@ def test_a_task_that_waits_for_a_limit(fleet):
     assert fleet.queue.get(task).expiry_reason == "at its limit"
 
 
-def test_a_deadline_that_comes_before_the_next_poll(fleet):
+def test_deadline_before_next_poll_expires_within_poll_max(fleet):
     busy, ids = Busy(fleet, 1), []
 
     for _ in range(6):
@@ -78,7 +78,7 @@ def test_a_deadline_that_comes_before_the_next_poll(fleet):
     assert busy.latest(ids) <= POLL_MAX + 1
 
 
-def test_each_deadline_of_a_batch(fleet):
+def test_each_task_in_a_batch_expires_at_its_own_deadline(fleet):
     busy = Busy(fleet, 1)
     ttls = (7, 9.5, 30)
     items = [build.item(n, "work", 0, {"ttl_seconds": ttl}) for n, ttl in enumerate(ttls)]
@@ -89,7 +89,7 @@ def test_each_deadline_of_a_batch(fleet):
     assert busy.latest([task.id for task in tasks]) <= 1
 
 
-def test_an_entry_that_polls_have_left_behind(fleet):
+def test_task_with_old_index_entry_expires_on_time(fleet):
     busy = Busy(fleet, 1)
 
     task = fleet.submit(0, "unknown", ttl_seconds=600)
@@ -101,7 +101,7 @@ def test_an_entry_that_polls_have_left_behind(fleet):
 @pytest.mark.parametrize("task_type", ["work", "unknown"])
 @pytest.mark.parametrize("workers", [2, 16])
 @pytest.mark.parametrize("end", ["killed", "stopped"])
-def test_after_a_worker_has_gone(fleet, workers, task_type, end):
+def test_tasks_expire_on_time_after_a_worker_stops_or_dies(fleet, workers, task_type, end):
     busy = Busy(fleet, workers, grace=0)
     ids = [fleet.submit(0, task_type, ttl_seconds=7) for _ in range(4 * workers)]
     fleet.run(6)
@@ -115,7 +115,7 @@ def test_after_a_worker_has_gone(fleet, workers, task_type, end):
     assert busy.latest(ids) <= POLL_MAX
 
 
-def test_during_a_long_sweep_and_with_nearly_a_thousand_batches(fleet):
+def test_many_batches_expire_on_time_during_a_long_sweep(fleet):
     busy = Busy(fleet, 1)
     deadline = fleet.engine.now() + timedelta(seconds=65 - fleet.engine.time)
 
@@ -125,7 +125,7 @@ def test_during_a_long_sweep_and_with_nearly_a_thousand_batches(fleet):
     assert busy.latest(ids) <= POLL_MAX + 1
 
 
-def test_ten_thousand_tasks_in_batches_on_one_worker(fleet):
+def test_one_worker_expires_ten_thousand_batched_tasks_on_time(fleet):
     busy = Busy(fleet, 1)
     deadline = fleet.engine.now() + timedelta(seconds=10)
 
@@ -184,7 +184,9 @@ def test_a_worker_that_stops_has_called_the_hook_of_each_expiry(fleet, slow_hook
 @pytest.mark.parametrize("size", [1, 100])
 @pytest.mark.parametrize("task_type", ["work", "unknown"])
 @pytest.mark.parametrize("stop_at", [2, 15, 65])
-def test_a_stop_beside_a_task_and_many_late_ones_loses_no_hook(fleet, size, task_type, stop_at):
+def test_shutdown_with_running_task_and_many_expiries_loses_no_hook(
+    fleet, size, task_type, stop_at
+):
     """At first the expiry thread is alone. Later, free threads and a sweep find late tasks too."""
     items = [build.item(n, task_type, 0, {"ttl_seconds": 0.001}) for n in range(size)]
     for _ in range(1000 // size):
@@ -319,7 +321,7 @@ def test_tasks_expire_while_all_hooks_hang(fleet):
         pytest.param(10_000, 1, marks=HEAVY),
     ],
 )
-def test_many_that_expire_together_delay_no_start_and_are_written_once(fleet, batches, size):
+def test_mass_expiry_delays_no_start_and_is_written_once(fleet, batches, size):
     fleet.queue.pause("work")
     fleet.start(16, types=["work", "other"])
     fleet.run(17)
@@ -358,7 +360,7 @@ def test_the_deadline_of_a_task_that_has_ended_costs_no_read(fleet):
 @pytest.mark.parametrize(
     ("test", "arguments"),
     [
-        (test_whatever_a_task_waits_for, (1,)),
+        (test_task_expires_on_time_whatever_it_waits_for, (1,)),
     ],
 )
 def test_deadlines_hold_with_fair(fair_fleet, test, arguments):
@@ -370,7 +372,7 @@ PLANTED_FAULTS = [
         "all workers expire a batch at the same time",
         f"{ROSTER}.Roster.expiry_rank",
         returns(0),
-        test_many_that_expire_together_delay_no_start_and_are_written_once,
+        test_mass_expiry_delays_no_start_and_is_written_once,
     ),
     caught(
         "the deadlines of entries that are gone are kept",

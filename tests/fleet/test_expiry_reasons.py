@@ -37,7 +37,7 @@ def test_the_reason_is_recorded(reason, settings, by_sweep):
         assert fleet.queue.get(late).expiry_reason == reason
 
 
-def test_a_spent_rate_is_the_reason_only_for_its_own_key(fleet):
+def test_exhausted_rate_limit_is_the_reason_only_for_its_own_key(fleet):
     limited = Limited(fleet)
     limited.declare(Limit("mail", rate="1/h", per="key"))
     limited.submit(2, 0, "ann")

@@ -50,7 +50,7 @@ def run_traffic_as_0_6(*workload):
         (16, 5, 0.25),
     ],
 )
-def test_the_journal_adds_little_to_the_price_and_nothing_to_the_wait(workers, rate, takes):
+def test_journal_adds_little_cost_and_no_latency(workers, rate, takes):
     old_price, old_wait = run_traffic_as_0_6(workers, rate, takes)
 
     price, wait = run_traffic(workers, rate, takes)
@@ -72,7 +72,7 @@ def test_submits_and_idle_workers_make_no_request_for_the_journal(fleet):
     assert not [key for key in keys if "journal" in key]
 
 
-def test_a_worker_that_may_not_write_records_costs_what_it_did():
+def test_worker_denied_journal_access_costs_the_same_as_0_6():
     def deny(store, operation, key, *_, **__):
         if str(key).startswith(journal.JOURNAL):
             raise StoreAccessDenied("The policy denies the journal.")
@@ -128,7 +128,7 @@ def test_lists_have_the_last_tasks_of_killed_workers_and_of_batches_that_have_pa
 @pytest.mark.parametrize(
     ("batch_size", "is_growing"), [heavy(1, False), (1, True), heavy(10, False)]
 )
-def test_the_last_fifty_beside_a_backlog_of_ten_thousand(batch_size, is_growing):
+def test_listing_latest_50_is_cheap_during_a_large_backlog(batch_size, is_growing):
     with new_fleet() as fleet:
         for _ in range(10_000 // batch_size):
             fleet.submit_batch([fleet.vary(1) for _ in range(batch_size)])

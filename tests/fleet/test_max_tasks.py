@@ -84,7 +84,7 @@ def test_a_handler_is_asked_to_stop_after_the_grace_period(fleet):
 
 
 @pytest.mark.parametrize("cause", ["stop", "max_time"])
-def test_a_stop_begins_a_whole_grace_period(fleet, cause):
+def test_shutdown_starts_a_full_grace_period(fleet, cause):
     task = fleet.submit(600)
     worker, _ = start(fleet, max_time=100 if cause == "max_time" else None)
     fleet.run(100)

@@ -25,13 +25,13 @@ def longest_wait(fleet, task_type="work", *, tasks=1, takes=0):
 
 
 @pytest.mark.parametrize("workers", [1, 2, 4, 7, 16, 40])
-def test_idle_workers_find_it_within_poll_max(fleet, workers):
+def test_idle_workers_find_task_within_poll_max(fleet, workers):
     fleet.start(workers)
 
     assert longest_wait(fleet) <= POLL_MAX + CLAIM
 
 
-def test_so_does_a_worker_without_the_doorbell(fleet):
+def test_worker_without_doorbell_finds_task_within_poll_max(fleet):
     fleet.start(doorbell=False)
 
     assert longest_wait(fleet) <= POLL_MAX + CLAIM
@@ -39,7 +39,7 @@ def test_so_does_a_worker_without_the_doorbell(fleet):
 
 
 @pytest.mark.parametrize("task_type", ["a", "b", "c", "rare"])
-def test_so_do_the_workers_of_each_type(fleet, task_type):
+def test_workers_of_each_type_find_task_within_poll_max(fleet, task_type):
     for types in ("a", "a b", "b c", "a c", "a b c", "a", "c rare", "a b", "a"):
         fleet.start(types=types.split())
         fleet.run(0.1)
@@ -48,7 +48,7 @@ def test_so_do_the_workers_of_each_type(fleet, task_type):
 
 
 @pytest.mark.parametrize(("old", "new"), [(1, 1), (3, 1), (4, 4)])
-def test_so_do_workers_that_do_not_know_of_a_newcomer(fleet, old, new):
+def test_task_is_found_within_poll_max_after_new_workers_join(fleet, old, new):
     fleet.start(old)
     fleet.run(20)
     fleet.start(new)
@@ -57,7 +57,7 @@ def test_so_do_workers_that_do_not_know_of_a_newcomer(fleet, old, new):
 
 
 @pytest.mark.parametrize("poll_max", [None, 60], ids=["of 0.4", "with another poll_max"])
-def test_nobody_relies_on_peers_that_keep_other_times(fleet, poll_max):
+def test_worker_does_not_rely_on_peers_with_different_poll_max(fleet, poll_max):
     fleet.start()
     fleet.run(0.5)
     (record,) = fleet.queue.workers()
@@ -78,7 +78,7 @@ def test_nobody_relies_on_peers_that_keep_other_times(fleet, poll_max):
     ],
     ids=str,
 )
-def test_busy_workers_pass_it_on_within_twice_poll_max(fleet, workers, settings):
+def test_mostly_busy_fleet_finds_task_within_twice_poll_max(fleet, workers, settings):
     fleet.start(workers, **settings)
     fleet.run(20)
     for _ in range(workers - 1):
@@ -94,7 +94,7 @@ def test_a_worker_passes_on_the_tasks_for_which_it_has_no_thread(fleet):
 
 
 @pytest.mark.parametrize("how", ["stops", "dies"])
-def test_the_watches_of_workers_that_have_left_are_taken_over(fleet, how):
+def test_polling_turns_of_departed_workers_are_taken_over(fleet, how):
     fleet.start(4)
     fleet.run(20)
     for worker, process in list(zip(fleet.workers, fleet.processes, strict=True))[1:]:
@@ -104,7 +104,7 @@ def test_the_watches_of_workers_that_have_left_are_taken_over(fleet, how):
     assert longest_wait(fleet) <= POLL_MAX + CLAIM
 
 
-def test_until_then_it_is_found_within_six_times_poll_max(fleet):
+def test_task_is_found_within_six_times_poll_max_just_after_peers_die(fleet):
     fleet.start(7)
     fleet.run(1)
     fleet.start()
@@ -116,7 +116,7 @@ def test_until_then_it_is_found_within_six_times_poll_max(fleet):
 
 
 @pytest.mark.parametrize("workers", [1, 4])
-def test_a_store_that_takes_one_write_a_second_for_a_key(fleet, workers):
+def test_task_is_found_when_store_throttles_doorbell_writes(fleet, workers):
     written_at = [-math.inf]
 
     def refuse(store, operation, key, *_, **__):
@@ -158,20 +158,20 @@ PLANTED_FAULTS = [
         "workers of other types are relied on",
         f"{ROSTER}._watches",
         _with_peers_taken_for(task_types=("a", "b", "c", "rare")),
-        test_so_do_the_workers_of_each_type,
+        test_workers_of_each_type_find_task_within_poll_max,
         task_type="rare",
     ),
     caught(
         "workers of older releases are relied on",
         f"{ROSTER}._watches",
         _with_peers_taken_for(poll_max=5),
-        test_nobody_relies_on_peers_that_keep_other_times,
+        test_worker_does_not_rely_on_peers_with_different_poll_max,
     ),
     caught(
         "an idle worker never notices that peers have left",
         f"{ROSTER}.IDLE_ROSTER_REFRESH_SECONDS",
         3600,
-        test_the_watches_of_workers_that_have_left_are_taken_over,
+        test_polling_turns_of_departed_workers_are_taken_over,
     ),
     caught(
         "a task without a ring is not followed up",

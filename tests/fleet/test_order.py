@@ -46,7 +46,7 @@ def test_a_backlog_runs_oldest_first(fleet, apart):
     ],
 )
 @pytest.mark.usefixtures("small_table")
-def test_what_is_urgent_takes_the_next_free_thread(fleet, workers, backlog):
+def test_urgent_task_takes_the_next_free_thread(fleet, workers, backlog):
     for _ in range(backlog):
         fleet.submit(0.5)
     fleet.start(workers, threads=2, sweep_interval=None)
@@ -75,7 +75,7 @@ def test_a_backlog_of_many_priorities_and_times_to_live_takes_few_listings(fleet
     assert fleet.calls["list"] <= 30
 
 
-def test_a_worker_watches_while_all_its_threads_are_busy(fleet):
+def test_busy_worker_keeps_polling_for_urgent_tasks(fleet):
     for _ in range(20):
         fleet.submit(30)
     fleet.start(threads=1)
@@ -98,7 +98,7 @@ def test_a_higher_priority_interrupts_a_batch(fleet):
     assert fleet.waits[urgent] < POLL_MAX + 1
 
 
-def test_tasks_at_risk_run_by_deadline_and_leave_every_fourth_start(fleet):
+def test_near_deadline_tasks_get_three_of_four_starts_in_deadline_order(fleet):
     old = [fleet.submit(1) for _ in range(100)]
     risky = [fleet.submit(1, ttl_seconds=100 - 2 * number) for number in range(12)]
 
@@ -110,7 +110,7 @@ def test_tasks_at_risk_run_by_deadline_and_leave_every_fourth_start(fleet):
     assert [len([*same]) for _, same in groupby(started, old.__contains__)] == [3, 1] * 4
 
 
-def test_a_limit_puts_a_task_at_risk(fleet):
+def test_task_with_deadline_overtakes_rate_limited_backlog(fleet):
     for _ in range(100):
         fleet.submit(0)
     task = fleet.submit(0, ttl_seconds=80)
@@ -193,8 +193,8 @@ def test_a_batch_that_is_being_written_keeps_its_priority(fleet, takes):
 @pytest.mark.parametrize(
     ("test", "arguments"),
     [
-        (test_tasks_at_risk_run_by_deadline_and_leave_every_fourth_start, ()),
-        (test_a_limit_puts_a_task_at_risk, ()),
+        (test_near_deadline_tasks_get_three_of_four_starts_in_deadline_order, ()),
+        (test_task_with_deadline_overtakes_rate_limited_backlog, ()),
     ],
 )
 def test_deadlines_hold_with_fair(fair_fleet, test, arguments):
@@ -216,19 +216,19 @@ PLANTED_FAULTS = [
         "priorities are ignored",
         f"{QUEUE}.HeapItem",
         lambda place, priority, *rest: place(0, *rest),
-        test_a_worker_watches_while_all_its_threads_are_busy,
+        test_busy_worker_keeps_polling_for_urgent_tasks,
     ),
     caught(
         "tasks at risk take every start",
         f"{QUOTA}.URGENT_PER_OLD",
         300,
-        test_tasks_at_risk_run_by_deadline_and_leave_every_fourth_start,
+        test_near_deadline_tasks_get_three_of_four_starts_in_deadline_order,
     ),
     caught(
         "tasks beyond a cut put no deadline at risk",
         f"{QUEUE}.ReadyQueue.assess_deadline_risk",
         _without_hidden_tasks,
-        test_what_is_urgent_takes_the_next_free_thread,
+        test_urgent_task_takes_the_next_free_thread,
     ),
     caught(
         "batches that were left behind stay behind",

@@ -176,7 +176,7 @@ class Site:
 
 
 @on_fleets_at_length
-def test_no_mail_fails_in_half_an_hour_of_refusals(fleet, workers):
+def test_no_email_fails_during_half_an_hour_of_refusals(fleet, workers):
     site = Site(fleet, workers, recipe(MAIL))
     site.provider.state = "refuses"
     mails = [site.mail(), *site.traffic(30 * MINUTE, 0.03, site.mail, code_rate=0.03)]
@@ -217,7 +217,7 @@ def test_paused_messages_go_out_soon_whenever_the_provider_recovers(fleet, worke
 
 @on_fleets_at_length
 @pytest.mark.parametrize(("kind", "minutes"), [("mail", 6), ("sms", 3), heavy("mail", 15)])
-def test_all_codes_start_while_the_provider_hangs(fleet, workers, kind, minutes):
+def test_login_codes_are_still_sent_while_provider_hangs(fleet, workers, kind, minutes):
     site = Site(fleet, workers, recipe(MAIL, SMS))
     site.provider.state = "hangs"
 
@@ -263,7 +263,7 @@ def test_types_that_share_a_service_wait_together(fleet, workers, state):
 
 
 @on_fleets
-def test_many_failures_make_one_mail_which_outlasts_an_outage(fleet, workers):
+def test_many_failures_send_one_email_that_survives_an_outage(fleet, workers):
     broken = "\n@tasks.task('broken', max_retries=0)\ndef broken(): raise ValueError('größe')"
     site = Site(fleet, workers, recipe(MAIL, ALERT) + broken)
     site.provider.state = "hangs"

@@ -15,7 +15,7 @@ from tests.support.planted_faults import SCANS, TABLE, caught
 
 @pytest.mark.parametrize(("rate", "seconds"), [(0.3, 30), (4, 10)])
 @pytest.mark.parametrize("half_is", ["killed", "busy", "serving other types"])
-def test_with_half_the_fleet_away(fleet, half_is, rate, seconds):
+def test_tasks_start_within_poll_max_with_half_the_fleet_unavailable(fleet, half_is, rate, seconds):
     fleet.start(4, threads=1, types=["other"] if half_is.startswith("serv") else ["work", "other"])
     fleet.start(4)
     for _ in range(4 * (half_is == "busy")):
@@ -30,7 +30,7 @@ def test_with_half_the_fleet_away(fleet, half_is, rate, seconds):
     assert max(fleet.waits[each] for each in ids) <= POLL_MAX + CLAIM
 
 
-def test_turns_close_up_after_a_deploy(fleet):
+def test_start_latency_recovers_after_a_deploy(fleet):
     fleet.start(6)
     fleet.traffic(2, 5)
     for worker in fleet.workers:
@@ -60,7 +60,7 @@ def old_minutes_take(fleet, seconds):
     "seconds",
     [0, 25, 600],
 )
-def test_recent_tasks_run_whatever_becomes_of_the_look_back(fleet, seconds):
+def test_recent_tasks_run_if_scan_of_old_entries_fails_or_is_slow(fleet, seconds):
     old = fleet.submit(0)
     fleet.run(3600)
     old_minutes_take(fleet, seconds)
@@ -75,7 +75,7 @@ def test_recent_tasks_run_whatever_becomes_of_the_look_back(fleet, seconds):
     fleet.finish(within=seconds + 10)
 
 
-def test_a_sweep_expires_recent_tasks_whatever_becomes_of_the_look_back(fleet):
+def test_sweep_expires_recent_tasks_if_scan_of_old_entries_fails(fleet):
     fleet.submit(0, ttl_seconds=1)
     fleet.run(5)
     old_minutes_take(fleet, 0)
@@ -101,7 +101,7 @@ def test_a_slow_submit_is_found_beside_a_backlog_of_others(fleet):
     assert task in fleet.waits
 
 
-def test_a_wrong_hint_delays_a_task_by_half_a_lease_at_most(fleet, monkeypatch):
+def test_wrong_claim_hint_delays_task_by_about_half_a_lease(fleet, monkeypatch):
     def everything(table):
         return " ".join(_hash_entry_key(each.key) for each in fleet.bucket.list(keys.READY))
 
@@ -117,7 +117,7 @@ def test_a_wrong_hint_delays_a_task_by_half_a_lease_at_most(fleet, monkeypatch):
     assert 10 < fleet.waits[task] <= 10 + POLL_MAX + CLAIM
 
 
-def test_a_replay_in_a_batch_that_the_worker_holds(fleet):
+def test_replayed_task_in_a_running_batch_starts_within_poll_max(fleet):
     _, task = fleet.submit_batch([600, 0])
     fleet.queue.cancel(task)
     fleet.start()
@@ -150,20 +150,20 @@ PLANTED_FAULTS = [
         "scans run in the poll loop",
         "worker.run.threads.Threads.start_scan",
         lambda _original, threads, scan: scan(),
-        test_recent_tasks_run_whatever_becomes_of_the_look_back,
+        test_recent_tasks_run_if_scan_of_old_entries_fails_or_is_slow,
         seconds=25,
     ),
     caught(
         "a batch that is held is not read again for a new entry",
         "worker.claim.read._read_claimable_batch",
         _as_already_held,
-        test_a_replay_in_a_batch_that_the_worker_holds,
+        test_replayed_task_in_a_running_batch_starts_within_poll_max,
     ),
     caught(
         "a hint is believed for ever",
         f"{TABLE}.apply_claim_hints",
         _for_ever,
-        test_a_wrong_hint_delays_a_task_by_half_a_lease_at_most,
+        test_wrong_claim_hint_delays_task_by_about_half_a_lease,
     ),
 ]
 

@@ -32,7 +32,7 @@ def test_in_a_backlog_the_report_and_the_metric_give_the_handlers_time(fleet, se
     assert total == pytest.approx(60 * seconds)
 
 
-def test_an_abandoned_attempt_ran_until_it_was_given_up(fleet):
+def test_run_time_of_abandoned_attempt_lasts_until_abandonment(fleet):
     task_id = fleet.submit(1000, timeout_seconds=2, max_retries=0)
     fleet.start()
     fleet.run(30)

@@ -92,7 +92,7 @@ def test_a_rate_and_a_concurrency_hold_together(fleet, limited):
     assert limited.most_within(5) <= 20 + 3
 
 
-def test_a_slow_rate_loses_no_turn(fleet, limited):
+def test_slow_rate_limit_is_fully_used(fleet, limited):
     limited.declare(Limit("api", rate="1/m"))
     limited.submit(6)
     limited.start(3)

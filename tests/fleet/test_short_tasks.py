@@ -17,7 +17,7 @@ def local(fleet, monkeypatch):
 
 
 @pytest.mark.parametrize("one_in", [5, 10, 50])
-def test_all_threads_share_the_waits_of_mixed_tasks(local, one_in):
+def test_slow_tasks_among_brief_ones_are_spread_over_all_threads(local, one_in):
     ids = local.submit_batch([0.0001 if number % one_in else 0.03 for number in range(500)])
     local.finish()
 

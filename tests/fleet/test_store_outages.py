@@ -190,7 +190,7 @@ def test_a_series_of_outages_repeats_no_task(fleet, fault):
     assert_each_ran_once(fleet, ids)
 
 
-def test_frequent_progress_reports_do_not_shorten_an_extension(fleet):
+def test_frequent_progress_reports_do_not_shorten_lease_extension(fleet):
     fleet.start(threads=1)
     task_id, holder = start_task(fleet)
 
@@ -269,7 +269,7 @@ def test_rereading_many_batches_is_not_taken_for_an_outage(fleet):
 
 @either_fault
 @either_size
-def test_a_death_in_an_outage_is_noticed_within_a_lease_of_its_end(fleet, fault, workers):
+def test_worker_death_during_outage_is_detected_within_a_lease_after_it(fleet, fault, workers):
     start_apart(fleet, workers)
     task_id, holder = start_task(fleet)
     fleet.engine.at(fleet.engine.time + 30, holder.die)
@@ -457,7 +457,7 @@ def test_lease_lost_stays_if_the_slot_was_taken(fleet):
     assert context.lease_lost
 
 
-def test_a_peer_that_saw_the_lapse_cannot_take_a_confirmed_slot(fleet):
+def test_peer_cannot_take_lapsed_slot_after_holder_confirms_it(fleet):
     take_slot = lapsed_slot(fleet)
 
     fleet.run(15)
@@ -476,7 +476,7 @@ PLANTED_FAULTS = [
         "a slot is confirmed by a read alone",
         "worker.claim.shared_limits.SharedLimits.confirm_slots",
         with_altered("_ledger.limits.write", returns(True)),
-        test_a_peer_that_saw_the_lapse_cannot_take_a_confirmed_slot,
+        test_peer_cannot_take_lapsed_slot_after_holder_confirms_it,
     ),
     caught(
         "a worker whose lease was extended counts as recovered",

@@ -25,7 +25,7 @@ from tests.support.planted_faults import LANE, RESERVATIONS, ROUND_ROBIN, TABLE,
 HEAVY = pytest.mark.heavy
 
 
-def test_the_ideal_round_robin_serves_whom_it_has_served_least_lately():
+def test_reference_round_robin_serves_least_recently_served_tenant():
     jobs = [Job(0, "a", 1)] * 3 + [Job(0, "b", 1)] * 2 + [Job(2.5, "c", 1), Job(9, "a", 1)]
 
     assert ideal_starts(jobs, threads=1) == [0, 2, 5, 1, 4, 3, 9]
@@ -63,7 +63,7 @@ BACKLOGS = [
 
 
 @pytest.mark.parametrize("backlog", BACKLOGS)
-def test_small_tenants_pass_imports_at_little_cost(monkeypatch, backlog):
+def test_small_tenants_overtake_bulk_imports_at_little_cost(monkeypatch, backlog):
     backlog = dict(backlog)
     monkeypatch.setattr(table, "MAX_CANDIDATES", backlog.pop("table", table.MAX_CANDIDATES))
     workers, batch_size = backlog.get("workers", 1), backlog.pop("batch_size", 1)
@@ -102,13 +102,13 @@ def test_only_with_fair_does_a_type_pass_the_backlog_of_another(fleet, fair, pas
     assert (longest_wait(fleet, site.submit("", [1], "reset")) < 2) == passes
 
 
-def test_a_tenant_passes_an_import_that_fills_the_table(fleet, small_table):
+def test_small_tenant_overtakes_backlog_that_fills_scheduler_table(fleet, small_table):
     site = busy_site(fleet, threads=1)
 
     assert longest_wait(fleet, site.submit("small", [1])) < 3
 
 
-def test_a_task_from_a_producer_without_the_code_belongs_to_its_type(fleet):
+def test_task_without_tenant_label_uses_its_type_as_tenant(fleet):
     fleet.start(types=("work", "reset"), limits={"fair": lambda takes: takes})
     for takes in durations(fleet, 200):
         fleet.submit(takes)
@@ -266,7 +266,7 @@ def test_a_tenant_that_waits_for_its_rate_costs_an_import_no_writes(fleet):
     assert fleet.calls["put"] < 300 / 2
 
 
-def test_long_tasks_without_fair_put_no_other_behind_newer_ones(fleet):
+def test_long_tasks_without_fair_do_not_starve_other_tasks_without_fair(fleet):
     site = site_with_reports(fleet, None)
     site.submit("shop", [3600] * 3, "report")
     mails = site.submit("shop", [0.1], "mail")
@@ -352,7 +352,7 @@ def test_tenants_take_turns_in_another_queue(fleet):
     assert longest_wait(fleet, site.submit("small", [1], queue_name="bulk")) < 2
 
 
-def test_unique_retried_replayed_and_dependent_tasks_pass_an_import(fleet):
+def test_unique_retried_replayed_and_dependent_tasks_overtake_backlog(fleet):
     site = Site(fleet, fair="tenant")
     fleet.handler = lambda input, context: site.handle(input, context) or 1 / input["takes"]
     site.submit("import", durations(fleet, 400))
@@ -370,7 +370,7 @@ def test_unique_retried_replayed_and_dependent_tasks_pass_an_import(fleet):
     assert site.starts[failing] > fleet.engine.time - 3
 
 
-def test_a_higher_priority_waits_for_no_turn(fleet):
+def test_higher_priority_bypasses_round_robin(fleet):
     site = Site(fleet, fair="tenant")
     site.submit("small", [1])
     urgent = site.submit("import", durations(fleet, 10), priority=1)
@@ -380,7 +380,7 @@ def test_a_higher_priority_waits_for_no_turn(fleet):
     assert list(fleet.waits)[:10] == urgent
 
 
-def test_deadlines_at_risk_wait_for_no_turn(fleet, small_table):
+def test_near_deadline_tasks_bypass_round_robin(fleet, small_table):
     site = Site(fleet, fair="tenant")
     for tenant in range(10):
         site.submit(tenant, durations(fleet, 40))
@@ -393,7 +393,7 @@ def test_deadlines_at_risk_wait_for_no_turn(fleet, small_table):
     assert fleet.waits.keys() >= set(ids)
 
 
-def test_an_import_at_risk_leaves_threads_to_other_tenants(fleet):
+def test_near_deadline_backlog_leaves_threads_to_other_tenants(fleet):
     site = busy_site(fleet, size=300, ttl=60)
     fleet.run(5)
 
@@ -427,7 +427,7 @@ def test_a_worker_forgets_the_tenants_that_it_has_served(fleet, small_table):
     assert not any(tenant for times in scheduler._queue._reached_due_times for _, tenant in times)
 
 
-def test_the_share_of_a_stuck_worker_takes_its_turns(fleet):
+def test_tasks_assigned_to_stuck_worker_still_get_fair_turns(fleet):
     site = Site(fleet, fair="tenant")
     site.start(threads=1)
     site.submit("stuck", [3600])
@@ -444,7 +444,7 @@ PLANTED_FAULTS = [
         "an import's cut hides other tenants",
         f"{LANE}.hides",
         lambda _, lane, candidate: candidate.entry.position >= lane.cut,
-        test_a_tenant_passes_an_import_that_fills_the_table,
+        test_small_tenant_overtakes_backlog_that_fills_scheduler_table,
     ),
     caught(
         "a tenant that runs low waits for the refill of its lane",
@@ -480,7 +480,7 @@ PLANTED_FAULTS = [
         "new tenants always go last",
         f"{ROUND_ROBIN}.MAX_NEW_TENANTS_IN_A_ROW",
         0,
-        test_a_tenant_passes_an_import_that_fills_the_table,
+        test_small_tenant_overtakes_backlog_that_fills_scheduler_table,
     ),
     caught(
         "a batch takes all free threads",

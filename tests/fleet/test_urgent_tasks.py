@@ -71,7 +71,7 @@ def met_by(fleet, workers, urgent, backlog=(), batch=1):
     return len(ids & fleet.waits.keys())
 
 
-def test_the_ideal_queue_takes_the_earliest_deadline_and_interrupts_nothing():
+def test_reference_queue_is_non_preemptive_earliest_deadline_first():
     backlog = [Job(0, 10, math.inf)] + [Job(0, 100, math.inf)] * 20
 
     assert met_ideally([Job(1, 5, 15), Job(2, 5, 9), Job(3, 1, 7), Job(4, 1, 16)], backlog) == 2
@@ -89,7 +89,7 @@ def backlogs():
 
 
 @pytest.mark.parametrize(("workers", "takes", "batch", "own"), list(backlogs()))
-def test_deadlines_beside_a_backlog(fleet, workers, takes, batch, own):
+def test_deadlines_are_met_near_optimally_during_a_backlog(fleet, workers, takes, batch, own):
     chance, seconds, ttl = Random(1), max(5 * takes, 30), min(max(takes, 10), 60)
     backlog = []
     for _ in range(2 * seconds * THREADS // takes):
@@ -102,13 +102,13 @@ def test_deadlines_beside_a_backlog(fleet, workers, takes, batch, own):
 
 
 @pytest.mark.parametrize("workers", [1, 4])
-def test_deadlines_in_a_rush(fleet, workers):
+def test_deadlines_are_met_near_optimally_under_overload(fleet, workers):
     jobs = arrivals(Random(1), 1.5 * THREADS / 4, 240, 4, (15, 120))
 
     assert met_by(fleet, workers, jobs) >= 0.95 * met_ideally(jobs)
 
 
-def test_a_new_deadline_is_at_risk_at_once_though_no_task_has_ended_yet(fleet):
+def test_new_deadline_is_urgent_before_any_task_has_finished(fleet):
     for number in range(10):
         fleet.submit(103 + 100 * number)
     fleet.start(threads=2, types=TYPES)
@@ -120,7 +120,7 @@ def test_a_new_deadline_is_at_risk_at_once_though_no_task_has_ended_yet(fleet):
     assert code in fleet.waits
 
 
-def test_a_new_deadline_passes_no_earlier_one(fleet):
+def test_later_deadline_does_not_overtake_earlier_one(fleet):
     ids = [fleet.submit(0.5, ttl_seconds=60) for _ in range(10)]
     fleet.start(threads=1)
     fleet.run(1)
@@ -131,7 +131,7 @@ def test_a_new_deadline_passes_no_earlier_one(fleet):
     assert list(fleet.waits) == ids
 
 
-def test_the_turn_of_an_old_batch_takes_only_its_quarter(fleet):
+def test_old_batch_takes_only_a_quarter_of_the_threads(fleet):
     videos = fleet.submit_batch([60] * 20)
     codes = [fleet.submit(1, "code", ttl_seconds=9) for _ in range(36)]
 
@@ -141,7 +141,7 @@ def test_the_turn_of_an_old_batch_takes_only_its_quarter(fleet):
     assert fleet.waits.keys() >= {*codes, *videos[:2]}
 
 
-def test_a_backlog_that_runs_by_deadline_is_owed_no_further_thread(fleet):
+def test_backlog_running_by_deadline_reserves_no_thread_for_oldest(fleet):
     ids = [fleet.submit(fleet.vary(2), ttl_seconds=40 - number) for number in range(20)]
     fleet.submit_batch([0] * 100, ttl_seconds=41)  # its long wait puts all of them at risk
     fleet.run(15)
@@ -190,7 +190,7 @@ def test_old_tasks_keep_a_quarter_of_the_threads(fleet, threads, old, urgent, ba
 @pytest.mark.parametrize(
     ("name", "limit"), [("concurrency", 1), ("limit", Limit("a", concurrency=1))]
 )
-def test_under_a_limit_they_keep_every_fourth_start_beside_long_tasks(fleet, name, limit):
+def test_old_tasks_get_every_fourth_start_under_concurrency_limit(fleet, name, limit):
     fleet.start(threads=4, types=["code"], limits={name: limit})
     fleet.workers[0].task("work")(fleet.handle)
     fleet.submit(200)
@@ -206,7 +206,7 @@ def test_under_a_limit_they_keep_every_fourth_start_beside_long_tasks(fleet, nam
     assert [len([*same]) for _, same in groupby(started, old.__contains__)] == [3, 1] * 4
 
 
-def test_short_ones_start_although_long_ones_hold_the_quarter(fleet):
+def test_short_tasks_start_while_long_ones_hold_the_reserved_threads(fleet):
     fleet.submit_batch([3600] * 3)
     fleet.start(threads=4, types=[*TYPES, "mail"])
     fleet.run(1)
@@ -219,7 +219,7 @@ def test_short_ones_start_although_long_ones_hold_the_quarter(fleet):
 
 
 @pytest.mark.parametrize("beside", [{"ttl_seconds": 9}, {"priority": 1}], ids=["urgent", "higher"])
-def test_a_long_urgent_task_leaves_no_debt_that_shuts_out_the_next(fleet, beside):
+def test_long_urgent_task_does_not_block_the_next_urgent_task(fleet, beside):
     for _ in range(150):
         fleet.submit(1)
     fleet.submit(60, "code", ttl_seconds=9)
@@ -268,7 +268,7 @@ def test_a_higher_priority_starts_within_a_second_at_little_cost(workers, backlo
     assert price <= 1.15 * price_of_polls
 
 
-def test_without_submits_it_costs_only_reads_of_the_doorbell():
+def test_watching_for_urgent_tasks_costs_only_doorbell_reads():
     _, calls, _ = beside_a_backlog(1, 100, 0, threads=2)
     _, of_polls, _ = beside_a_backlog(1, 100, 0, threads=2, doorbell=False)
 
@@ -276,7 +276,7 @@ def test_without_submits_it_costs_only_reads_of_the_doorbell():
     assert calls["get"] - of_polls["get"] <= 2 * (20 + POLL_MAX + 1) + 1
 
 
-def test_a_peek_lists_few_of_the_delayed_tasks(fleet):
+def test_check_for_urgent_tasks_lists_few_delayed_tasks(fleet):
     for _ in range(300):
         fleet.submit(0, delay=86400)
     fleet.submit(60)
@@ -301,7 +301,7 @@ def test_a_short_ttl_expires_on_time_while_every_thread_is_busy(fleet):
         assert fleet.queue.get(task).status == "expired"
 
 
-def test_a_failed_peek_is_not_repeated_before_the_next_poll(fleet):
+def test_failed_check_for_urgent_tasks_waits_for_next_poll(fleet):
     for _ in range(40):
         fleet.submit(1)
     fleet.start(threads=1, sweep_interval=None)
@@ -337,13 +337,13 @@ def test_batches_of_short_tasks_stay_cheap_beside_a_higher_priority():
 @pytest.mark.parametrize(
     ("test", "arguments"),
     [
-        (test_deadlines_beside_a_backlog, (1, 20, 1, "none")),
-        (test_deadlines_beside_a_backlog, (1, 1, 20, "mixed")),
-        (test_deadlines_beside_a_backlog, (4, 20, 1, "equal")),
-        (test_a_new_deadline_is_at_risk_at_once_though_no_task_has_ended_yet, ()),
-        (test_a_new_deadline_passes_no_earlier_one, ()),
-        (test_the_turn_of_an_old_batch_takes_only_its_quarter, ()),
-        (test_a_backlog_that_runs_by_deadline_is_owed_no_further_thread, ()),
+        (test_deadlines_are_met_near_optimally_during_a_backlog, (1, 20, 1, "none")),
+        (test_deadlines_are_met_near_optimally_during_a_backlog, (1, 1, 20, "mixed")),
+        (test_deadlines_are_met_near_optimally_during_a_backlog, (4, 20, 1, "equal")),
+        (test_new_deadline_is_urgent_before_any_task_has_finished, ()),
+        (test_later_deadline_does_not_overtake_earlier_one, ()),
+        (test_old_batch_takes_only_a_quarter_of_the_threads, ()),
+        (test_backlog_running_by_deadline_reserves_no_thread_for_oldest, ()),
     ],
 )
 def test_deadlines_hold_with_fair(fair_fleet, test, arguments):
@@ -355,14 +355,14 @@ PLANTED_FAULTS = [
         "only starts are shared",
         f"{QUOTA}.OldTaskQuota.shares_threads",
         returns(False),
-        test_deadlines_beside_a_backlog,
+        test_deadlines_are_met_near_optimally_during_a_backlog,
         takes=60,
     ),
     caught(
         "threads are shared under one limit",
         f"{QUOTA}.OldTaskQuota.shares_threads",
         returns(True),
-        test_under_a_limit_they_keep_every_fourth_start_beside_long_tasks,
+        test_old_tasks_get_every_fourth_start_under_concurrency_limit,
     ),
     caught(
         "old tasks are owed no time",
@@ -374,7 +374,7 @@ PLANTED_FAULTS = [
         "long old tasks use up the quarter of short ones",
         f"{RULES}.far_outlasts",
         returns(False),
-        test_short_ones_start_although_long_ones_hold_the_quarter,
+        test_short_tasks_start_while_long_ones_hold_the_reserved_threads,
     ),
     caught(
         "brief old tasks never catch up",
@@ -387,31 +387,31 @@ PLANTED_FAULTS = [
         "a backlog that runs by deadline counts as urgent",
         f"{QUEUE}._is_same_backlog",
         returns(False),
-        test_a_backlog_that_runs_by_deadline_is_owed_no_further_thread,
+        test_backlog_running_by_deadline_reserves_no_thread_for_oldest,
     ),
     caught(
         "an old batch takes every free thread",
         f"{RESERVATIONS}._leave_threads_to_urgent",
         lambda _original, scheduler, chosen, *_: chosen,
-        test_the_turn_of_an_old_batch_takes_only_its_quarter,
+        test_old_batch_takes_only_a_quarter_of_the_threads,
     ),
     caught(
         "a new deadline is assessed only by a poll",
         f"{QUEUE}.ReadyQueue.assess_arrival",
         returns(None),
-        test_a_new_deadline_is_at_risk_at_once_though_no_task_has_ended_yet,
+        test_new_deadline_is_urgent_before_any_task_has_finished,
     ),
     caught(
         "running tasks tell nothing of durations",
         f"{RULES}.measure_running_tasks",
         returns(None),
-        test_a_new_deadline_is_at_risk_at_once_though_no_task_has_ended_yet,
+        test_new_deadline_is_urgent_before_any_task_has_finished,
     ),
     caught(
         "a new deadline passes earlier ones",
         f"{QUEUE}.ReadyQueue._note_if_safe",
         returns(None),
-        test_a_new_deadline_passes_no_earlier_one,
+        test_later_deadline_does_not_overtake_earlier_one,
     ),
     caught(
         "a busy worker does not peek under a cover",

@@ -36,7 +36,7 @@ def start(limited, count=1, **settings):
         (3, True),
     ],
 )
-def test_spent_rates_hold_up_nothing_are_not_read_and_lose_no_turn(
+def test_rate_limited_tasks_block_nothing_cost_little_and_start_on_time(
     fleet, limited, workers, has_labels
 ):
     limited.limit = RATE
@@ -62,7 +62,7 @@ def test_spent_rates_hold_up_nothing_are_not_read_and_lose_no_turn(
 
 
 @pytest.mark.parametrize("limit", [RATE, ONE_EACH], ids=["rate", "slots"])
-def test_a_new_worker_runs_other_tasks_while_it_reads_closed_keys(fleet, limited, limit):
+def test_new_worker_runs_other_tasks_while_reading_exhausted_limits(fleet, limited, limit):
     limited.declare(limit)
     for key in range(300):
         limited.submit(1, 0, key)
@@ -75,7 +75,7 @@ def test_a_new_worker_runs_other_tasks_while_it_reads_closed_keys(fleet, limited
     assert list(fleet.waits) == [other]
 
 
-def test_many_full_keys_are_read_at_a_bounded_pace_until_they_are_free(fleet, limited):
+def test_full_concurrency_limits_are_polled_at_a_bounded_rate(fleet, limited):
     limited.declare(ONE_EACH)
     for key in range(KEYS):
         limited.submit(1, 0, key)
@@ -95,7 +95,7 @@ def test_many_full_keys_are_read_at_a_bounded_pace_until_they_are_free(fleet, li
     fleet.finish(within=10 + KEYS / grants.MAX_LIMIT_READS_PER_POLL * POLL_MAX)
 
 
-def test_tasks_that_are_not_kept_expire_on_time(fleet, limited):
+def test_limited_tasks_not_kept_in_memory_expire_on_time(fleet, limited):
     limited.declare(RATE)
     ids = [limited.submit(1, 0, key, ttl_seconds=30)[0] for key in range(KEYS)]
     fill(limited, KEYS, 0)
@@ -166,19 +166,19 @@ PLANTED_FAULTS = [
         "reads of closed keys never yield",
         f"{ORDER}.OTHER_KINDS_FIRST_SECONDS",
         0,
-        test_a_new_worker_runs_other_tasks_while_it_reads_closed_keys,
+        test_new_worker_runs_other_tasks_while_reading_exhausted_limits,
     ),
     caught(
         "full keys are read twice as often",
         "worker.scheduler.limits.grants.Grants._wait_for_slot",
         _twice_as_often,
-        test_many_full_keys_are_read_at_a_bounded_pace_until_they_are_free,
+        test_full_concurrency_limits_are_polled_at_a_bounded_rate,
     ),
     caught(
         "the limit key of an entry is forgotten at a cut",
         f"{TABLE}._cut",
         lambda cut, table, *rest: cut(altered(table, "limits_of_cut_entries", {}), *rest),
-        test_spent_rates_hold_up_nothing_are_not_read_and_lose_no_turn,
+        test_rate_limited_tasks_block_nothing_cost_little_and_start_on_time,
         has_labels=False,
     ),
     caught(

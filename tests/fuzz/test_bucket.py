@@ -257,5 +257,5 @@ class Bucket(RuleBasedStateMachine):
 
 
 @sizes(12)
-def test_bucket(count: int) -> None:
+def test_queue_keeps_working_with_arbitrary_writes_to_its_bucket(count: int) -> None:
     run_state_machine_as_test(Bucket, settings=examples(count, stateful_step_count=30))

@@ -191,7 +191,7 @@ def check(result: Any, args: list[str]) -> None:
 @for_examples(
     100, typed=st.one_of(*WORDS.values()), stdin=st.sampled_from([b"", b"null", b"{", b"\xff"])
 )
-def test_whatever_is_typed_it_is_done_or_refused_in_words(
+def test_arbitrary_arguments_succeed_or_give_an_error_message(
     place: Place, typed: list[str], stdin: bytes
 ) -> None:
     place.set_up()
@@ -206,7 +206,7 @@ def test_whatever_is_typed_it_is_done_or_refused_in_words(
 @pytest.mark.parametrize("name", sorted(ENDLESS))
 @given(typed=st.lists(TYPED, min_size=1, max_size=3))
 @examples(10)
-def test_what_goes_on_for_a_while_does_not_begin_with_a_wrong_word(
+def test_long_running_command_rejects_unknown_option(
     place: Place, name: str, typed: list[str]
 ) -> None:
     args = [name, "--not-an-option", *typed]
@@ -218,7 +218,7 @@ def test_what_goes_on_for_a_while_does_not_begin_with_a_wrong_word(
 
 
 @for_examples(30, typed=st.lists(TYPED | st.sampled_from(sorted(WORDS)), max_size=4))
-def test_words_that_are_no_command_are_refused_in_words(place: Place, typed: list[str]) -> None:
+def test_unknown_commands_give_an_error_message(place: Place, typed: list[str]) -> None:
     result = run(typed)
 
     check(result, typed)
@@ -227,7 +227,7 @@ def test_words_that_are_no_command_are_refused_in_words(place: Place, typed: lis
 @for_examples(
     20, typed=TYPED, look=st.sampled_from([["list"], ["stats"], ["workers"], ["status", "0123"]])
 )
-def test_whatever_is_named_as_the_store_it_is_opened_or_refused(
+def test_arbitrary_store_url_is_opened_or_rejected(
     place: Place, typed: str, look: list[str]
 ) -> None:
     args = ["--url", typed.replace("/", ""), *look]

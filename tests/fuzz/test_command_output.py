@@ -56,7 +56,7 @@ def look(queue: Queue, what: str, way: str) -> Any:
 
 
 @for_examples(50, body=damaged(*BATCHES), what=st.sampled_from(sorted(LOOKS)), way=WAYS)
-def test_whatever_a_batch_has_become_it_is_shown_or_damaged(
+def test_fuzzed_batch_is_shown_or_reported_as_damaged(
     queue: Queue, body: bytes, what: str, way: str
 ) -> None:
     queue.store.put(BATCH_KEY, body)
@@ -71,7 +71,7 @@ def test_whatever_a_batch_has_become_it_is_shown_or_damaged(
     what=st.sampled_from(["workers", "status of another", "stats", "sweep"]),
     way=WAYS,
 )
-def test_whatever_a_workers_record_has_become_it_is_shown_or_passed_over(
+def test_fuzzed_worker_record_is_shown_or_skipped(
     queue: Queue, body: bytes, what: str, way: str
 ) -> None:
     queue.store.put(BATCH_KEY, BATCHES[0])

@@ -39,7 +39,7 @@ def write_batch(batch: Batch) -> bytes | None:
 
 
 @for_examples(100, damaged(*BATCHES))
-def test_bytes_are_a_batch_that_can_be_written_again_or_damaged(body: bytes) -> None:
+def test_arbitrary_bytes_decode_to_encodable_batch_or_are_damaged(body: bytes) -> None:
     batch = read_batch(body)
 
     written = write_batch(batch) if batch else None
@@ -63,7 +63,7 @@ def test_a_batch_that_can_be_read_can_be_settled_and_then_written(body: bytes, l
 
 
 @for_examples(60, damaged(WORKER))
-def test_bytes_are_a_workers_record_that_can_be_written_again_or_damaged(body: bytes) -> None:
+def test_arbitrary_bytes_decode_to_encodable_worker_record_or_are_damaged(body: bytes) -> None:
     try:
         record: WorkerRecord = codec.decode_worker(body, WORKER_KEY)
     except DamagedObject as error:
@@ -76,7 +76,7 @@ def test_bytes_are_a_workers_record_that_can_be_written_again_or_damaged(body: b
 @given(damaged(LOCK))
 @examples(60)
 @example(b'{"until": "0001-01-01T00:00:00+14:00"}')
-def test_whatever_is_in_a_lock_its_turn_comes_in_a_while(body: bytes) -> None:
+def test_corrupt_lock_can_be_acquired_after_its_duration(body: bytes) -> None:
     clock = FakeClock()
     store = MemoryStore(clock)
     store.put("locks/sweep.json", body)

@@ -16,7 +16,7 @@ from tests.fuzz.keys import KEYS, PARTS, near_entries
 
 
 @for_examples(120, KEYS | near_entries())
-def test_the_key_of_an_entry_is_read_as_it_is_written_or_not_at_all(text: str) -> None:
+def test_ready_entry_key_round_trips_or_is_not_parsed(text: str) -> None:
     entry = keys.parse_entry(text)
 
     assert entry is None or entry.key == text
@@ -27,7 +27,7 @@ def test_the_key_of_an_entry_is_read_as_it_is_written_or_not_at_all(text: str) -
 @for_examples(
     120, KEYS | st.tuples(PARTS, PARTS, PARTS).map(lambda parts: "/".join(["ended", *parts]))
 )
-def test_the_key_of_what_has_ended_is_read_as_it_is_written_or_not_at_all(text: str) -> None:
+def test_ended_entry_key_round_trips_or_is_not_parsed(text: str) -> None:
     ended = keys.parse_ended(text)
 
     assert ended is None or ended.key == text
@@ -35,7 +35,7 @@ def test_the_key_of_what_has_ended_is_read_as_it_is_written_or_not_at_all(text: 
 
 
 @for_examples(60, KEYS | st.tuples(PARTS, PARTS).map("/".join))
-def test_the_key_of_a_batch_is_read_as_it_is_written_or_not_at_all(text: str) -> None:
+def test_batch_key_round_trips_or_is_not_parsed(text: str) -> None:
     batch_id = keys.batch_id_of(text)
 
     assert batch_id is None or keys.batch_key(batch_id) == text
@@ -55,7 +55,7 @@ def test_any_text_is_the_id_of_a_worker_or_refused(text: str) -> None:
     60,
     KEYS | PARTS | ODD_TEXTS.map(BATCH_ID.__add__) | st.sampled_from([None, 5, b"x", [BATCH_ID]]),
 )
-def test_whatever_is_given_for_an_id_is_one_or_leads_to_no_task(given_id: Any) -> None:
+def test_arbitrary_task_id_is_valid_or_not_found(given_id: Any) -> None:
     try:
         task_id = keys.check_task_id(given_id)
     except TaskNotFound as error:
@@ -67,7 +67,7 @@ def test_whatever_is_given_for_an_id_is_one_or_leads_to_no_task(given_id: Any) -
 
 
 @for_examples(60, KEYS | PARTS | st.sampled_from([None, 5, b"email", ["email"]]))
-def test_whatever_is_given_for_a_task_type_makes_the_key_of_an_entry_or_is_refused(
+def test_arbitrary_task_type_makes_valid_entry_key_or_is_rejected(
     given_type: Any,
 ) -> None:
     try:

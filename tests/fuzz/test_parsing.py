@@ -36,7 +36,7 @@ URLS = st.lists(
 
 
 @for_examples(100, AMOUNTS | st.text(max_size=12))
-def test_any_text_is_a_duration_or_no_duration(text: str) -> None:
+def test_arbitrary_duration_is_parsed_or_rejected(text: str) -> None:
     try:
         span = parse_duration(text)
     except InvalidOptions:
@@ -49,7 +49,7 @@ def test_any_text_is_a_duration_or_no_duration(text: str) -> None:
 @for_examples(
     60, st.tuples(DIGITS, st.sampled_from("/,"), UNITS).map("".join) | st.text() | ODD_VALUES
 )
-def test_any_value_is_a_rate_or_no_rate(value: Any) -> None:
+def test_arbitrary_rate_is_parsed_or_rejected(value: Any) -> None:
     try:
         rate = parse_rate(value)
     except InvalidOptions:
@@ -63,7 +63,7 @@ def test_any_value_is_a_rate_or_no_rate(value: Any) -> None:
 
 
 @for_examples(100, URLS)
-def test_any_text_names_a_store_or_none(url: str) -> None:
+def test_arbitrary_store_url_is_parsed_or_rejected(url: str) -> None:
     try:
         location = parse_url(url)
     except ConfigurationError:
@@ -117,7 +117,7 @@ SUBMITS = st.dictionaries(st.sampled_from(sorted(OPTIONS)), st.none(), max_size=
 
 
 @for_examples(80, SUBMITS)
-def test_whatever_is_asked_of_a_submit_is_kept_to_or_refused(options: dict[str, Any]) -> None:
+def test_arbitrary_submit_options_are_applied_or_rejected(options: dict[str, Any]) -> None:
     clock = FakeClock()
     queue = connect("memory:", clock=clock)
     worker = Worker(queue, check=False)
@@ -146,7 +146,7 @@ def test_whatever_is_asked_of_a_submit_is_kept_to_or_refused(options: dict[str, 
     st.integers(-1, 2**63),
     st.floats(0, 1, exclude_max=True),
 )
-def test_any_policy_waits_for_at_most_its_longest_or_is_refused(
+def test_arbitrary_retry_policy_respects_max_delay_or_is_rejected(
     settings: dict[str, Any], retry: int, chance: float
 ) -> None:
     try:

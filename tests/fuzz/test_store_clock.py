@@ -64,7 +64,7 @@ class Watched:
 
 
 @for_examples(80, OFFSETS, st.lists(ANSWERS, min_size=1, max_size=12))
-def test_time_goes_back_by_more_than_a_correction_or_not_at_all(
+def test_store_time_goes_backwards_only_beyond_reset_threshold(
     offset: float, answers: list[Answer]
 ) -> None:
     watched = Watched(offset)
@@ -80,7 +80,7 @@ def test_time_goes_back_by_more_than_a_correction_or_not_at_all(
 
 
 @for_examples(80, OFFSETS, st.lists(ANSWERS, min_size=1, max_size=12))
-def test_after_any_answers_the_time_is_within_the_last_ones_bounds_or_shown_before(
+def test_store_time_is_within_bounds_of_last_response_or_unchanged(
     offset: float, answers: list[Answer]
 ) -> None:
     watched = Watched(offset)
@@ -97,7 +97,7 @@ def test_after_any_answers_the_time_is_within_the_last_ones_bounds_or_shown_befo
 
 
 @for_examples(80, OFFSETS, st.lists(ANSWERS, min_size=1, max_size=12))
-def test_the_latest_is_not_before_the_time_of_the_server_that_answered_last(
+def test_upper_bound_is_not_before_time_of_last_responding_server(
     offset: float, answers: list[Answer]
 ) -> None:
     watched = Watched(offset)
@@ -110,7 +110,7 @@ def test_the_latest_is_not_before_the_time_of_the_server_that_answered_last(
 
 
 @for_examples(40, OFFSETS, st.lists(ANSWERS, min_size=1, max_size=12), st.lists(SPANS, max_size=5))
-def test_between_answers_time_goes_as_the_local_one_does(
+def test_store_time_follows_local_clock_between_responses(
     offset: float, answers: list[Answer], pauses: list[float]
 ) -> None:
     watched = Watched(offset)

@@ -32,7 +32,7 @@ def test_a_context_of_another_type_is_an_argument(tasks, kind):
 @pytest.mark.parametrize(
     "kind", [Any, object, HasAttempt, "Alias | None", "lib.TaskContext", Annotated[Alias, 1]]
 )
-def test_a_context_that_may_be_ours_gets_the_attempt(tasks, kind):
+def test_context_with_compatible_annotation_receives_task_context(tasks, kind):
     @tasks.task
     def mail(context: kind = None):
         return context.attempt
@@ -40,7 +40,7 @@ def test_a_context_that_may_be_ours_gets_the_attempt(tasks, kind):
     assert result(tasks, mail.submit()) == 1
 
 
-def test_a_wrongly_annotated_context_still_gets_the_attempt(tasks):
+def test_wrongly_annotated_context_still_receives_task_context(tasks):
     @tasks.task
     def mail(context: dict, to):
         return [to, context.attempt]

@@ -70,7 +70,7 @@ def test_aliases_are_a_list_of_other_task_types(tasks, aliases):
 
 
 @pytest.mark.parametrize(("name", "alias"), [("repeat", "b"), ("a", "repeat"), ("a", "echo")])
-def test_a_name_means_one_function(tasks, name, alias):
+def test_duplicate_task_name_or_alias_is_rejected(tasks, name, alias):
     echo(tasks, int, aliases=["repeat"])
     other = Registry()
     other.task(name, aliases=[alias])(lambda: None)

@@ -23,7 +23,7 @@ KEPT = sorted(SubmitOptions.__annotations__.keys() - CONVERTED)
 
 
 @pytest.mark.parametrize("name", KEPT)
-def test_an_option_is_in_each_place(name):
+def test_option_is_declared_in_every_class_that_needs_it(name):
     term = fields_dict(Terms).get(name)
     assert term, "Add a field to Terms in handlers/resolve.py, or a submit drops the option."
     assert "check" in term.metadata, "Give its field of Terms a check, or a submit drops it."

@@ -55,7 +55,7 @@ def test_a_call_without_a_tenant_is_refused(world, fair, input, message):
     assert world.ready() == []
 
 
-def test_a_call_is_told_that_fair_belongs_to_the_function(world):
+def test_fair_is_rejected_as_a_per_call_option(world):
     with pytest.raises(TypeError, match=r"write @tasks.task\(fair="):
         world.queue().submit("sync", None, fair=True)
 
@@ -90,7 +90,7 @@ def test_a_registry_makes_each_type_a_tenant_unless_a_function_declines(world):
     assert len(set(by_type.values())) == 3
 
 
-def test_a_batch_has_one_tenant_whose_value_no_key_shows(world):
+def test_batch_has_one_tenant_and_keys_do_not_reveal_it(world):
     sync = registry(world).task("sync", fair="address")(lambda address: None)
 
     sync.submit_many({"address": f"user{number % 3}.example"} for number in range(30))

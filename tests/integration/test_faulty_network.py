@@ -103,7 +103,7 @@ def test_whatever_the_network_does_each_task_runs_and_ends_once(
     assert min(proxy.hits[fault.name] for fault in faults) >= 10
 
 
-def test_what_a_submit_says_of_its_tasks_is_true_even_in_outages(
+def test_submit_reports_stored_tasks_accurately_during_outages(
     seaweed: S3Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # So that an outage need not last for long

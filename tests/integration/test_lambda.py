@@ -136,7 +136,7 @@ def cloud(moto, monkeypatch):
         yield made
 
 
-def test_everything_happens_within_seconds_and_an_idle_hour_makes_no_call(cloud, capsys):
+def test_tasks_start_within_seconds_and_idle_hour_has_no_invocations(cloud, capsys):
     starts = {}
 
     def declare(tasks):
@@ -209,7 +209,7 @@ def test_calls_that_the_store_fails_share_one_timer(cloud):
     assert {cloud.queue.get(each.id).status for each in tasks} == {"completed"}
 
 
-def test_the_function_has_the_rights_of_a_worker():
+def test_lambda_function_has_worker_permissions():
     manual = json.loads(blocks(ROOT / "docs" / "s3.md", "json")[0])["Statement"]
     *ours, timer = RESOURCES["WorkerPolicy"]["Properties"]["PolicyDocument"]["Statement"]
 

@@ -13,7 +13,7 @@ from scripts.bench.s3_proxy import wire_to
 from scripts.bench.s3_site import Site
 
 
-def test_only_what_could_not_have_run_expires(seaweed):
+def test_only_tasks_that_could_not_have_run_expire(seaweed):
     chance = random.Random(1)
     with wire_to(seaweed.endpoint) as wire:
         wire.delay(0.02)

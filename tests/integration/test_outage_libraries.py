@@ -167,7 +167,7 @@ def test_the_page_opens_with_a_recipe_that_catches_no_error():
 
 
 @with_mailers
-def test_mail_outlasts_refusals_and_a_spent_quota(site, buquet_clock):
+def test_email_survives_refusals_and_exhausted_quota(site, buquet_clock):
     mails = [site.mail(), site.mail()]
 
     def fail_five_times(error):

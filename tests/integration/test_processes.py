@@ -72,7 +72,7 @@ def test_a_task_that_outlasts_the_grace_period_is_released_at_once(
     assert queue.get(task.id).output == 7
 
 
-def test_a_worker_that_was_held_beyond_its_lease_changes_nothing_of_what_another_did(
+def test_worker_suspended_past_its_lease_overwrites_nothing(
     environment: dict[str, str], queue: Queue
 ) -> None:
     task = queue.submit("note", WAITING)
@@ -166,7 +166,7 @@ def test_a_successor_runs_tasks_beside_a_lingering_process_and_a_stop_ends_both(
     assert queue.get(long.id).status == "pending"
 
 
-def test_the_health_file_is_as_old_as_that_of_the_process_that_is_worst(
+def test_supervisor_and_each_process_write_health_files(
     environment: dict[str, str], tmp_path: Path
 ) -> None:
     path = tmp_path / "health"
@@ -236,7 +236,7 @@ def test_forked_children_with_the_worker_of_their_parent_are_two_workers(
     [[], ["--processes=1"]],
     ids=["alone", "supervisor"],
 )
-def test_process_1_takes_signals_and_reaps_what_handlers_left_behind(
+def test_pid_1_handles_signals_and_reaps_orphaned_processes(
     environment: dict[str, str], queue: Queue, more: list[str]
 ) -> None:
     unshare = as_process_1()

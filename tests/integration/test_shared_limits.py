@@ -38,7 +38,7 @@ WORKER = "worker = Worker(connect(), tasks, lease=timedelta(seconds=12))"
 
 
 @pytest.mark.parametrize("on", [heavy("sqlite"), "seaweed"])
-def test_no_limit_is_exceeded_and_the_slots_of_the_dead_come_free(tmp_path, request, on):
+def test_limits_hold_and_slots_of_killed_workers_are_freed(tmp_path, request, on):
     (tmp_path / "app.py").write_text(APP + WORKER)
     place, options = {"BUQUET_URL": f"sqlite:///{tmp_path}/queue.db"}, {}
     if on == "seaweed":

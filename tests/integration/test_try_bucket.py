@@ -204,7 +204,7 @@ def is_alive(process):
         ("s3:DeleteObject", False, "Objects may be left"),
     ],
 )
-def test_what_may_not_be_removed_is_named(minio_folder, capsys, denied, is_clean, words):
+def test_objects_that_cannot_be_removed_are_reported(minio_folder, capsys, denied, is_clean, words):
     statements = [
         {"Effect": effect, "Action": [action], "Resource": ["arn:aws:s3:::*"]}
         for effect, action in (("Allow", "s3:*"), ("Deny", denied))

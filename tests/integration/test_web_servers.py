@@ -216,7 +216,7 @@ def hosts_and_stores():
 
 
 @pytest.mark.parametrize(("name", "store"), list(hosts_and_stores()))
-def test_each_answered_submit_ends_once(name, store, request, tmp_path):
+def test_each_acknowledged_task_finishes_once(name, store, request, tmp_path):
     host = HOSTS[name]
     if host.command.startswith("uwsgi"):
         require_uwsgi()

@@ -58,14 +58,14 @@ def test_an_error_in_a_library_is_reported_with_the_line_that_called_it(refusal:
         ("def make_worker(): ...", "make_worker", "Worker(connect())."),
     ],
 )
-def test_a_module_without_a_worker_is_answered_with_how_to_make_one(
+def test_module_without_worker_gets_a_setup_hint(
     refusal: Refusal, code: str, name: str, advice: str
 ) -> None:
     assert refusal(code, name).endswith(f"Create one: worker = {advice}")
 
 
 @pytest.mark.parametrize("name", ["queue", "time"])
-def test_a_file_named_like_a_module_of_python_is_to_be_renamed(refusal: Refusal, name: str) -> None:
+def test_file_shadowing_stdlib_module_gets_a_rename_hint(refusal: Refusal, name: str) -> None:
     Path(f"{name}.py").write_text("worker = ...")
 
     with pytest.raises(ConfigurationError, match=f"shadows .*/{name}.py'. Rename your file"):
@@ -73,7 +73,7 @@ def test_a_file_named_like_a_module_of_python_is_to_be_renamed(refusal: Refusal,
 
 
 @pytest.mark.parametrize("fault", ["open.shut", "1 / 0"])
-def test_what_a_module_raises_while_it_makes_its_worker_is_told_with_its_line(
+def test_error_while_creating_worker_is_reported_with_its_line(
     refusal: Refusal, fault: str
 ) -> None:
     told = refusal(f"def __getattr__(name):\n    if name == 'worker':\n        {fault}\n")

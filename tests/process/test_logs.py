@@ -54,7 +54,7 @@ def told_by_handlers(formatter: logging.Formatter) -> tuple[str, str]:
     return task.id, stream.getvalue()
 
 
-def test_what_a_handler_logs_names_its_task() -> None:
+def test_handler_log_records_name_their_task() -> None:
     task_id, told = told_by_handlers(TextFormatter(in_colour=False, with_pid=False))
 
     first, *_, last = told.splitlines()
@@ -151,7 +151,7 @@ def test_a_handler_that_relies_on_the_level_of_the_root_gets_the_same_records(ca
     assert [record.msg for record in mail.buffer] == ["paid", "failed"]
 
 
-def test_what_other_libraries_say_of_answers_that_were_cut_short_is_not_shown(
+def test_urllib3_header_parsing_warnings_are_hidden(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(sys, "stderr", stream := StringIO())

@@ -48,7 +48,7 @@ def lifeline() -> Iterator[Lifeline]:
     theirs.close()
 
 
-def test_a_request_is_heard_though_the_system_has_no_more_threads(
+def test_stop_request_works_when_no_thread_can_be_started(
     heard: Heard, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(self: threading.Thread) -> None:
@@ -109,9 +109,7 @@ def test_a_stop_that_comes_by_signal_and_from_the_supervisor_is_one_request(
     assert heard.after(2) == [1, 2]
 
 
-def test_a_process_whose_supervisor_is_gone_stops_in_order(
-    heard: Heard, lifeline: Lifeline
-) -> None:
+def test_process_stops_gracefully_when_supervisor_is_gone(heard: Heard, lifeline: Lifeline) -> None:
     requests = StopRequests(heard, FakeClock())
     requests.follow(lifeline.peer)  # type: ignore[attr-defined]
 

@@ -99,7 +99,7 @@ def pid_of_task(process: subprocess.Popen[str]) -> int:
 # --- requests
 
 
-def test_waking_the_main_thread_is_no_request() -> None:
+def test_main_thread_wakeup_signal_is_not_a_stop_request() -> None:
     numbers: SimpleQueue[int] = SimpleQueue()
     woken = threading.Event()
     requests: Any = SimpleNamespace(on_signal=numbers.put)
@@ -112,7 +112,7 @@ def test_waking_the_main_thread_is_no_request() -> None:
 
 
 @pytest.mark.long
-def test_a_group_that_is_signalled_while_the_supervisor_passes_it_on_keeps_its_grace(
+def test_process_group_signal_plus_forwarded_stop_keeps_grace_period(
     environment: dict[str, str], folder: Path, queue: Queue
 ) -> None:
     task = queue.submit("wait", 1)

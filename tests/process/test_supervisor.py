@@ -39,7 +39,7 @@ def supervisor(**given: object) -> tuple[Supervisor, SupervisedProcess]:
     return made, slot
 
 
-def test_the_delay_grows_to_a_limit_and_starts_over_after_a_long_life() -> None:
+def test_restart_backoff_is_capped_and_resets_after_long_uptime() -> None:
     slot, now = SupervisedProcess(1), 1000.0
     delays = []
     for _ in range(9):
@@ -78,7 +78,7 @@ def test_a_process_that_ended_is_replaced(given: dict[str, bool], code: int, del
     ("given", "code", "exit_code"),
     [({}, 2, 2), ({"burst": True}, 0, 0), ({"burst": True}, 5, 5)],
 )
-def test_a_process_that_has_done_its_part_or_never_will_is_not_replaced(
+def test_process_is_not_replaced_after_burst_or_usage_error(
     given: dict[str, bool], code: int, exit_code: int
 ) -> None:
     made, slot = supervisor(**given)
@@ -93,7 +93,7 @@ def test_a_process_that_has_done_its_part_or_never_will_is_not_replaced(
 @pytest.mark.parametrize(
     ("code", "exit_code"), [(0, 0), (-15, 0), (130, 0), (RESTART_REQUESTED, 0), (1, 1), (-9, 1)]
 )
-def test_the_exit_code_tells_whether_all_left_in_order(code: int, exit_code: int) -> None:
+def test_exit_code_shows_whether_all_processes_exited_cleanly(code: int, exit_code: int) -> None:
     made, slot = supervisor()
     made._on_stop(1)
 
@@ -104,9 +104,7 @@ def test_the_exit_code_tells_whether_all_left_in_order(code: int, exit_code: int
 
 @pytest.mark.parametrize("code", [0, 2, 5, RESTART_REQUESTED])
 @pytest.mark.parametrize("given", [{}, {"burst": True}], ids=str)
-def test_an_exit_code_that_the_process_has_not_said_is_that_of_a_crash(
-    given: dict[str, bool], code: int
-) -> None:
+def test_unannounced_exit_code_is_treated_as_a_crash(given: dict[str, bool], code: int) -> None:
     made, slot = supervisor(**given)
 
     made._on_exit(slot, code)
@@ -124,7 +122,7 @@ def test_a_burst_in_which_a_process_died_says_that_tasks_may_be_left() -> None:
     assert made.run() == BURST_LEFT_TASKS
 
 
-def test_a_burst_that_its_time_has_stopped_still_says_that_tasks_are_left() -> None:
+def test_timed_out_burst_still_reports_remaining_tasks() -> None:
     made, slot = supervisor(burst=True, settings={"max_time": timedelta(seconds=0.1)})
     made._on_stop(1)
 
@@ -225,7 +223,7 @@ def test_process_1_leaves_the_exit_code_of_its_own_process_unreaped(
     assert slot.process.wait() == 3
 
 
-def test_endings_are_reported_in_words() -> None:
+def test_process_exits_get_readable_descriptions() -> None:
     assert describe_exit(3) == "exited with code 3"
     assert describe_exit(-9) == "was killed by SIGKILL"
     assert describe_exit(-250) == "was killed by signal 250"
@@ -246,7 +244,7 @@ def test_a_process_that_can_not_be_started_is_tried_again(monkeypatch: pytest.Mo
 # --- health files
 
 
-def test_a_health_file_has_the_time_of_the_oldest(tmp_path: Path) -> None:
+def test_health_file_has_mtime_of_the_stalest_process(tmp_path: Path) -> None:
     path = tmp_path / "health"
     others = [process_health_file(path, 1), process_health_file(path, 2)]
     others[0].touch()
@@ -337,7 +335,7 @@ def test_a_successor_is_replaced_but_a_lingering_process_is_not(code):
 
 
 @pytest.mark.parametrize("first_to_exit", [0, 1])
-def test_a_successor_that_lingers_too_gets_none_until_a_process_exits(first_to_exit, caplog):
+def test_second_lingering_process_is_not_replaced_until_one_exits(first_to_exit, caplog):
     made, *slots = lingering()
 
     made._on_lingering(slots[1])
@@ -348,7 +346,7 @@ def test_a_successor_that_lingers_too_gets_none_until_a_process_exits(first_to_e
     assert run_due_slots(made) == [1, 2]
 
 
-def test_a_burst_looks_again_after_its_lingering_process():
+def test_burst_checks_for_tasks_again_after_lingering_process_exits():
     """The long task may have unblocked others, after the successor found nothing."""
     made, first, second = lingering(burst=True)
 

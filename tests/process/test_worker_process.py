@@ -19,7 +19,7 @@ Cli = Callable[..., Any]
 # --- worker
 
 
-def test_a_worker_in_a_burst_runs_what_is_due_and_leaves(
+def test_burst_worker_runs_due_tasks_and_exits(
     command: Cli, queue: Queue, worker_module: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     good, bad = queue.submit("good", 1), queue.submit("bad")
@@ -35,7 +35,7 @@ def test_a_worker_in_a_burst_runs_what_is_due_and_leaves(
     assert "1 completed" in caplog.text
 
 
-def test_a_worker_tells_in_json_what_became_of_its_tasks(
+def test_worker_reports_task_outcomes_as_json(
     command: Cli, queue: Queue, worker_module: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     queue.submit_many([("good", n) for n in range(20)])
@@ -47,7 +47,7 @@ def test_a_worker_tells_in_json_what_became_of_its_tasks(
     assert "with 1 thread." in caplog.text
 
 
-def test_the_url_of_the_command_is_that_of_connect_in_the_module(
+def test_connect_in_module_uses_the_command_line_url(
     command: Cli, worker_module: str, tmp_path: Path
 ) -> None:
     url = f"sqlite:///{tmp_path / 'other.db'}"
@@ -131,7 +131,7 @@ def test_the_log_of_a_worker_has_no_colours_in_a_pipe_and_no_inputs_even_with_de
 # --- sweep
 
 
-def test_a_sweep_expires_what_is_late_and_tells_how_many(cli: Cli, queue: Queue) -> None:
+def test_sweep_expires_late_tasks_and_reports_the_count(cli: Cli, queue: Queue) -> None:
     tasks = queue.submit_many([("a", n) for n in range(10)], ttl_seconds=0)
 
     first, second = cli("sweep"), cli("sweep", "--json")

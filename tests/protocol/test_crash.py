@@ -84,7 +84,7 @@ def test_dying_at_any_call_loses_no_task_ends_none_twice_and_leaves_no_stray_ent
 ENDS = {"completed", "failed", "expired", "cancelled"}
 
 
-def test_a_lost_worker_is_what_the_scene_says() -> None:
+def test_lost_worker_scenario_has_running_tasks_with_expired_leases() -> None:
     world = World()
     tasks = lost_tasks(world, world.queue())
 
@@ -98,7 +98,7 @@ def test_a_lost_worker_is_what_the_scene_says() -> None:
     assert world.clock.now() - world.batches()[0].tasks[0].created_at >= timedelta(minutes=5)
 
 
-def test_long_work_is_parked_twice_and_brought_back_as_the_scene_says() -> None:
+def test_park_scenario_parks_batch_twice_and_unparks_it() -> None:
     scene = SCENES["park"]()
 
     _, tasks = perform(scene, lambda store: None)

@@ -45,7 +45,7 @@ def record_of(worker: Worker) -> WorkerRecord:
 
 
 @pytest.mark.parametrize("beats_before", [0, 1, 2])
-def test_a_heartbeat_that_the_network_held_back_does_not_take_the_place_of_a_newer_one(
+def test_delayed_heartbeat_does_not_overwrite_a_newer_one(
     beats_before: int,
 ) -> None:
     world = World()
@@ -84,7 +84,7 @@ def test_a_heartbeat_that_took_effect_without_an_answer_is_not_made_again() -> N
     assert own == ["put", "get", "put"]
 
 
-def test_a_heartbeat_goes_on_from_one_that_arrived_late() -> None:
+def test_heartbeat_succeeds_after_failed_one_arrives_late() -> None:
     world = World()
     store = HoldingBack(world.store)
     worker = world.worker(world.queue(store))

@@ -47,7 +47,7 @@ def test_a_submit_held_for_hours_between_its_check_and_its_write_is_found_all_th
     assert world.runs == [task.id]
 
 
-def test_a_held_submit_that_cannot_be_brought_forward_is_stored_all_the_same(
+def test_stalled_submit_is_stored_even_if_moving_its_entry_fails(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     world = World()
@@ -74,7 +74,7 @@ def test_a_submit_that_is_held_before_it_is_sent_stores_nothing() -> None:
     assert world.batches() == []
 
 
-def test_a_task_whose_change_was_held_is_found_too() -> None:
+def test_task_is_found_after_stalled_replay() -> None:
     world = World()
     task = world.queue().submit("ok", 1)
     world.queue(seed=2).cancel(task.id)
@@ -101,7 +101,7 @@ class HeldAfterItsRead(FaultyStore):
         return found
 
 
-def test_a_sweeper_held_for_hours_takes_no_young_entry_for_an_abandoned_one() -> None:
+def test_stalled_sweeper_does_not_delete_new_entry_as_abandoned() -> None:
     world = World()
     early = FaultyStore(world.store)
     early.die_before(2)
@@ -115,7 +115,7 @@ def test_a_sweeper_held_for_hours_takes_no_young_entry_for_an_abandoned_one() ->
     assert world.missing_entries() == set()
 
 
-def test_a_listing_held_for_hours_deletes_no_key_that_is_wanted() -> None:
+def test_stalled_listing_deletes_no_needed_index_entry() -> None:
     world = World()
     task = world.queue().submit("ok", 1)
     world.give_object(task)

@@ -81,7 +81,7 @@ def test_a_task_is_never_both_run_and_expired() -> None:
     assert ended, "no round ended"
 
 
-def test_what_is_not_known_of_the_stores_clock_starts_no_task_late() -> None:
+def test_store_clock_uncertainty_never_starts_a_task_late() -> None:
     world = World()
     task = world.queue().submit("ok", 1, ttl_seconds=10)
     world.clock.advance(seconds=10)
@@ -283,7 +283,7 @@ def test_a_machine_whose_clock_is_an_hour_off_is_like_any_other(
 
 
 @pytest.mark.long
-def test_two_workers_and_a_sweeper_tell_once_of_a_task_that_expired() -> None:
+def test_two_workers_and_a_sweeper_report_an_expiry_once() -> None:
     for _ in range(ROUNDS):
         world = World()
         task = world.queue().submit("ok", 1, ttl_seconds=1)

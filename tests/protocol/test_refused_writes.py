@@ -48,9 +48,7 @@ ACTS: dict[str, Callable[[Queue, Task], object]] = {
 
 
 @pytest.mark.parametrize("act", ACTS)
-def test_an_act_that_the_store_refuses_raises_the_error_of_the_store(
-    act: str, world: World, store: Refusing
-) -> None:
+def test_refused_write_raises_the_store_error(act: str, world: World, store: Refusing) -> None:
     task = world.queue().submit("ok", 1)
     begun = world.clock.monotonic()
 
@@ -116,7 +114,7 @@ def test_a_heartbeat_that_the_store_refuses_fails_with_its_error(
         work(worker)
 
 
-def test_a_lock_that_the_store_refuses_to_write_is_not_taken_for_somebody_else_s(
+def test_refused_lock_write_is_not_treated_as_lock_held_elsewhere(
     world: World, store: Refusing
 ) -> None:
     store.prefix = "locks/"

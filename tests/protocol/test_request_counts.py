@@ -215,7 +215,7 @@ def test_a_large_payload_takes_a_put_and_a_get_more(meter: Meter) -> None:
     assert counted["get"] == 3  # the object, for the order and again for the task, and the entry
 
 
-def test_a_unique_submit_takes_a_get_and_two_puts_and_a_get_when_it_is_there(meter: Meter) -> None:
+def test_unique_submit_takes_a_get_and_two_puts_and_duplicate_one_get(meter: Meter) -> None:
     with meter.counting() as counted:
         meter.queue.submit("job", 1, unique="key")
     assert counted == {"get": 1, "put": 2}
@@ -279,9 +279,7 @@ def test_claiming_and_finishing_short_tasks_in_batches_takes_a_tenth_of_a_put(
     ("by", "size"),
     [("worker", 10), pytest.param("worker", 100, marks=pytest.mark.long), ("sweeper", 1)],
 )
-def test_expiring_on_the_way_takes_two_puts_and_a_get_a_batch(
-    meter: Meter, size: int, by: str
-) -> None:
+def test_expiry_takes_two_puts_and_a_get_per_batch(meter: Meter, size: int, by: str) -> None:
     batches = 3
     meter.queue.submit_many(
         [("job", number) for number in range(size * batches)],
@@ -345,7 +343,7 @@ def test_others_need_a_list_to_read_a_task_that_has_not_begun(meter: Meter) -> N
     assert counted == {"get": 2, "list": 1}
 
 
-def test_of_first_entries_the_oldest_are_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_first_entry_key_cache_evicts_the_oldest(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reader, "MAX_CACHED_FIRST_ENTRY_KEYS", 3)
     world = World()
     store = FaultyStore(world.store)
@@ -368,7 +366,7 @@ def test_cancelling_a_task_that_has_not_begun_takes_two_puts(meter: Meter) -> No
     assert counted == {"get": 2, "put": 2 + RECORD, "delete": 1}
 
 
-def test_looking_at_a_task_takes_one_get(meter: Meter) -> None:
+def test_reading_a_task_takes_one_get(meter: Meter) -> None:
     task = meter.queue.submit("job", 1)
     work(meter.worker())
 
@@ -436,9 +434,7 @@ def test_in_the_process_that_submitted_it_a_task_takes_three_puts_and_no_read() 
     [(True, {"put": 3, "get": 3 + 120, "list": 12}), (False, {"put": 3, "get": 3, "list": 12})],
     ids=["with the doorbell", "without the doorbell"],
 )
-def test_the_requests_a_minute_of_an_idle_worker(
-    per_minute: dict[str, int], *, doorbell: bool
-) -> None:
+def test_idle_worker_requests_per_minute(per_minute: dict[str, int], *, doorbell: bool) -> None:
     calls = idle(minutes=5, sweep_interval=None, doorbell=doorbell)
 
     roster = Counter(list=1)
@@ -487,7 +483,7 @@ def test_filters_cost_a_list_no_request_more(meter: Meter) -> None:
         assert counted == {"get": 3, "list": 1}
 
 
-def test_a_look_of_top_takes_five_lists_and_few_gets(meter: Meter) -> None:
+def test_top_refresh_takes_five_lists_and_few_gets(meter: Meter) -> None:
     meter.queue.submit("job")
     write_heartbeat(meter.queue, names={RUNNING_TASK_ID: "job"})
 
@@ -497,7 +493,7 @@ def test_a_look_of_top_takes_five_lists_and_few_gets(meter: Meter) -> None:
     assert counted == {"get": 4, "list": 5}
 
 
-def test_what_waits_for_a_busy_thread_is_not_polled_for_again_and_again() -> None:
+def test_tasks_waiting_for_a_thread_are_not_polled_repeatedly() -> None:
     world = World()
     store = FaultyStore(world.store)
     queue = world.queue(store)

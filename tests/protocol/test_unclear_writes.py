@@ -78,7 +78,7 @@ FAULTS: dict[str, tuple[type[FaultyStore], Callable[[FaultyStore, int], None]]] 
         for fault in FAULTS
     ],
 )
-def test_an_unclear_answer_changes_nothing_about_how_an_act_ends(act: str, fault: str) -> None:
+def test_unclear_response_does_not_change_outcome_of_an_action(act: str, fault: str) -> None:
     store_type, plant = FAULTS[fault]
     expected = outcome(play(SCENES[act](), lambda store: None, FaultyStore))
 
@@ -104,7 +104,7 @@ def test_a_handler_runs_once_though_the_answer_to_its_claim_was_lost() -> None:
     assert world.statuses()[task.id] == "completed"
 
 
-def test_claims_of_a_write_that_nobody_could_ask_about_are_not_kept_from_everybody() -> None:
+def test_task_runs_once_after_claim_that_could_not_be_verified() -> None:
     world = World()
     task = world.queue().submit("ok", 1)
     store = FaultyStore(world.store)
@@ -208,7 +208,7 @@ def test_an_observer_that_raises_does_not_fail_the_write(
     assert "the folder of the metrics is gone" in caplog.text
 
 
-def test_ctrl_c_while_observers_are_told_of_a_write_is_not_lost() -> None:
+def test_ctrl_c_while_notifying_observers_is_not_lost() -> None:
     world = World()
     queue = world.queue()
     told: list[object] = []

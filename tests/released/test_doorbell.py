@@ -78,7 +78,7 @@ def old_python(tmp_path):
     return run
 
 
-def test_0_3_does_and_requests_the_same_beside_the_doorbell(old_python):
+def test_doorbell_changes_neither_results_nor_requests_of_0_3(old_python):
     world = World()
     world.queue().submit("job")
     objects = {DOORBELL: world.store.get(DOORBELL).body.decode()}

@@ -321,7 +321,7 @@ def test_its_cancel_notes_are_read_and_continued(old):
 
 
 @since_0_5
-def test_the_record_of_a_copy_tells_the_pauses_of_the_source_from_its_own(old):
+def test_copy_record_distinguishes_copied_pauses_from_local_ones(old):
     old.assert_runs("telex", set())
     source_without_pauses = Queue(MemoryStore(old.clock))
 
@@ -583,7 +583,7 @@ def test_fields_that_were_unset_stay_unset(old):
 
 
 @since_0_3
-def test_a_class_may_drop_or_change_a_default_that_nobody_chose(old):
+def test_model_may_drop_or_change_default_of_unset_field(old):
     class Customer(BaseModel, extra="forbid"):
         id: UUID
         full_name: str = Field(alias="fullName")

@@ -71,7 +71,7 @@ def test_progress_outlasts_the_changes_of_0_5_only_where_it_still_applies(tmp_pa
         assert {key for key in ids if queue.get(ids[key]).last_progress} == kept
 
 
-def test_attempts_make_the_requests_of_0_5_and_silent_ones_store_its_bytes():
+def test_attempts_match_0_5_in_requests_and_without_progress_in_bytes():
     *requests, body = json.loads(run_program(ROOT, COSTS))
     without_run_times = body.replace(',"ran_ms":0', "")
 

@@ -64,7 +64,7 @@ def test_0_5_reads_a_kept_failure_and_displaces_it_with_its_next_submit(queue, o
     assert list(queue.list("expired")) == []
 
 
-def test_0_5_waits_a_day_for_a_policy_of_this_code(queue, old):
+def test_0_5_honours_one_day_retry_delay_written_by_this_version(queue, old):
     task = queue.submit("sync", retry_policy=RetryPolicy(initial_seconds=86400))
 
     assert old("85f78b7e", f"queue.get({task.id!r}).retry_policy.delay_seconds(1, 0)") == "86400.0"
@@ -95,7 +95,7 @@ def test_0_5_keeps_a_call_in_another_queue_whole(queue, old, tmp_path):
         assert (copy.get(task.id).output, copy.get(task.id).queue_name) == (70_000, "bulk")
 
 
-def test_0_5_neither_ends_nor_damages_a_task_that_forgets(queue, old):
+def test_0_5_neither_finishes_nor_damages_task_with_forget_option(queue, old):
     secret = "x" * 70_000
     first = queue.submit("size", "")
     waits = queue.submit("size", secret, forget_input="ended", depends_on=first)

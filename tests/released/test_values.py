@@ -5,7 +5,7 @@ import json
 from tests.released.code import record, released_package
 
 
-def test_values_fare_as_in_0_4_and_take_fewer_calls(monkeypatch):
+def test_values_behave_as_in_0_4_with_fewer_function_calls(monkeypatch):
     monkeypatch.setenv("PYTHONHASHSEED", "0")  # an error names the first faulty item of a set
     old = json.loads(record("record_values", released_package("93a8907c")))
     new = json.loads(record("record_values"))

@@ -54,7 +54,7 @@ def test_a_group_is_measured_and_stdout_holds_json_alone(
     assert [each["how"] for each in time["beside"]] == ["among 100", "among many"]
 
 
-def test_a_site_does_all_its_tasks_and_gives_each_figure() -> None:
+def test_site_benchmark_runs_all_tasks_and_reports_every_metric() -> None:
     ours = evolve(ourselves()[0], program="run_site.py", arguments=("buquet",))
 
     figures = ours.run(20)
@@ -62,7 +62,7 @@ def test_a_site_does_all_its_tasks_and_gives_each_figure() -> None:
     assert all(figures[name] > 0 for name in site.FIGURES)
 
 
-def test_tasks_of_a_higher_priority_all_start_and_give_their_waits() -> None:
+def test_high_priority_tasks_all_start_and_report_their_latency() -> None:
     ours = urgent.buquet("--backlog=900", "--takes=0.3", "--settling=0", urgent.PRIORITY)
 
     figures = ours.run(3)
@@ -111,7 +111,7 @@ def test_a_table_shows_which_aims_are_met_and_fits_80_columns(
     assert max(map(len, lines)) <= 80
 
 
-def test_an_s3_server_is_by_default_as_far_away_as_the_aims_are_for(
+def test_default_s3_latency_matches_the_benchmark_targets(
     bench: Bench, capsys: pytest.CaptureFixture[str]
 ) -> None:
     bench("--help")

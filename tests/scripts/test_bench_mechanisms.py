@@ -14,17 +14,17 @@ BY_NAME = {mechanism.name: mechanism for mechanism in MECHANISMS}
 
 
 @pytest.mark.parametrize("mechanism", MECHANISMS, ids=BY_NAME)
-def test_switching_it_off_changes_the_results(mechanism: Mechanism) -> None:
+def test_disabling_a_mechanism_changes_the_results(mechanism: Mechanism) -> None:
     assert mechanism.run(SMALL, 1, is_on=False) != mechanism.run(SMALL, 1, is_on=True)
 
 
-def test_only_the_patches_tell_the_two_runs_apart() -> None:
+def test_runs_with_and_without_mechanism_are_equal_without_patches() -> None:
     mechanism = evolve(BY_NAME["peeks"], patches={})
 
     assert mechanism.run(SMALL, 1, is_on=False) == mechanism.run(SMALL, 1, is_on=True)
 
 
-def test_a_figure_has_the_runs_without_its_mechanism_beside_it(
+def test_measurement_includes_baseline_without_its_mechanism(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(mechanisms, "MECHANISMS", [BY_NAME["deadlines at risk"]])

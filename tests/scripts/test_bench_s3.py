@@ -31,7 +31,7 @@ def far(_nothing_depends_on_this_machine: None) -> Iterator[Site]:
         yield place
 
 
-def test_the_wire_delays_each_request_and_counts_it_by_operation(far: Site) -> None:
+def test_proxy_delays_each_request_and_counts_it_by_operation(far: Site) -> None:
     client, bucket = far.raw_client(), far.server.bucket
 
     def ask() -> None:
@@ -47,7 +47,7 @@ def test_the_wire_delays_each_request_and_counts_it_by_operation(far: Site) -> N
     assert spent.seconds >= 4 * DELAY
 
 
-def test_the_floor_makes_the_requests_of_single_tasks_and_no_more(far: Site, monkeypatch) -> None:
+def test_raw_baseline_makes_only_the_requests_of_single_tasks(far: Site, monkeypatch) -> None:
     # Those reads follow the time, not the tasks, so a busy machine would make more.
     monkeypatch.setattr("buquet.worker.heartbeat.REMOTE_CONTROL_GAP_SECONDS", 3600)
     tasks = 6
@@ -70,12 +70,12 @@ def test_the_floor_makes_the_requests_of_single_tasks_and_no_more(far: Site, mon
     assert ours.drain.requests["get"] == tasks + heartbeat + start + next_due_at
 
 
-def test_a_floor_whose_requests_fail_does_not_count(far: Site) -> None:
+def test_raw_baseline_raises_if_its_requests_fail(far: Site) -> None:
     with pytest.raises(ClientError, match="NoSuchKey"):
         raw_drain(far, ["nothing/is/here"], puts=1, threads=2)
 
 
-def test_what_is_compared_with_boto3_tells_the_versions_of_it_and_of_the_server() -> None:
+def test_boto3_comparison_reports_boto3_and_server_versions() -> None:
     figures = measure(Settings(runs=1, part=0.001, latency_ms=0))
     figure = next(figures)
     figures.close()
@@ -106,7 +106,7 @@ def test_a_single_slow_request_makes_no_start_seem_shorter(far: Site) -> None:
     client.close()
 
 
-def test_each_act_is_counted_with_its_own_requests_and_not_those_before_it(far: Site) -> None:
+def test_requests_are_counted_separately_for_each_operation(far: Site) -> None:
     counted = {act.what: act.requests for act in acts_on_one(far)}
 
     assert counted["replay"] == {"put": 3, "get": 2}  # with its ring

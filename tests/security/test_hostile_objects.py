@@ -128,9 +128,7 @@ SPOILT: dict[str, Spoil] = {
     "what",
     [pytest.param(what, marks=pytest.mark.long if n % 3 else ()) for n, what in enumerate(SPOILT)],
 )
-def test_a_batch_that_is_not_as_we_write_it_keeps_no_other_from_its_end(
-    world: World, queue: Queue, what: str
-) -> None:
+def test_malformed_batch_does_not_block_other_tasks(world: World, queue: Queue, what: str) -> None:
     hostile = queue.submit("ok", ttl_seconds=600, timeout_seconds=50)
     document = document_of(world, hostile)
     SPOILT[what](document)
@@ -167,7 +165,7 @@ RAW = {
 
 
 @pytest.mark.parametrize("what", RAW)
-def test_a_batch_of_any_bytes_keeps_no_other_from_its_end(
+def test_batch_of_arbitrary_bytes_does_not_block_other_tasks(
     world: World, queue: Queue, what: str
 ) -> None:
     hostile, other = queue.submit("ok", ttl_seconds=600), queue.submit("ok")
@@ -180,7 +178,7 @@ def test_a_batch_of_any_bytes_keeps_no_other_from_its_end(
     assert queue.get(other.id).status is TaskStatus.COMPLETED
 
 
-def test_what_is_nested_too_deep_is_refused_where_it_is_read(world: World, queue: Queue) -> None:
+def test_deeply_nested_json_is_rejected_on_read(world: World, queue: Queue) -> None:
     task = queue.submit("ok")
     document = document_of(world, task)
     document["tasks"][0]["input"] = nested(MAX_DOCUMENT_DEPTH)
@@ -190,7 +188,7 @@ def test_what_is_nested_too_deep_is_refused_where_it_is_read(world: World, queue
         queue.get(task.id)
 
 
-def test_a_history_without_end_is_cut_at_the_next_change(world: World, queue: Queue) -> None:
+def test_oversized_history_is_truncated_at_next_change(world: World, queue: Queue) -> None:
     task = queue.submit("ok")
     document = document_of(world, task)
     history = document["tasks"][0]["history"]
@@ -243,9 +241,7 @@ STRANGE_ENTRIES = [
 
 
 @pytest.mark.parametrize("name", STRANGE_ENTRIES)
-def test_an_entry_of_any_name_keeps_no_task_from_its_end(
-    world: World, queue: Queue, name: str
-) -> None:
+def test_arbitrary_entry_key_does_not_block_tasks(world: World, queue: Queue, name: str) -> None:
     world.store.put(READY + name, b"x")
     task = queue.submit("ok")
 
@@ -256,9 +252,7 @@ def test_an_entry_of_any_name_keeps_no_task_from_its_end(
     assert queue.stats().unfinished.keys() <= {"ok"}
 
 
-def test_thousands_of_entries_that_lead_nowhere_keep_no_task_from_its_end(
-    world: World, queue: Queue
-) -> None:
+def test_thousands_of_dangling_entries_do_not_block_tasks(world: World, queue: Queue) -> None:
     for number in range(3000):
         world.store.put(f"{READY}0000000001/{new_batch_id(number << 64, 0)}/1-ab/0/1/-/ok", b"")
     task = queue.submit("ok")
@@ -428,7 +422,7 @@ LOCKS = [
 
 
 @pytest.mark.parametrize("body", LOCKS, ids=range(len(LOCKS)))
-def test_a_lock_of_any_content_is_held_for_no_longer_than_a_turn(
+def test_corrupt_lock_can_be_acquired_after_its_duration(
     world: World, queue: Queue, body: bytes
 ) -> None:
     world.store.put(lock_key("sweep"), body)

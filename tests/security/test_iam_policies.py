@@ -211,7 +211,7 @@ OUTCOMES: dict[str, list[TaskStatus]] = {
 
 
 @pytest.mark.parametrize("role", ROLES)
-def test_with_the_documented_policy_all_works_that_a_role_does(
+def test_documented_policy_allows_every_operation_of_its_role(
     role: str, queue_of: Callable[[str], Queue], caplog: pytest.LogCaptureFixture
 ) -> None:
     root = queue_of(guarded.ROOT)
@@ -224,7 +224,7 @@ def test_with_the_documented_policy_all_works_that_a_role_does(
 
 
 @pytest.mark.parametrize("name", LESS)
-def test_with_one_right_less_it_does_not_and_the_error_names_the_operation(
+def test_missing_permission_fails_and_error_names_the_operation(
     name: str, server: Guarded, queue_of: Callable[[str], Queue]
 ) -> None:
     queue_of(guarded.ROOT).submit("anything")
@@ -239,7 +239,7 @@ def test_with_one_right_less_it_does_not_and_the_error_names_the_operation(
     assert not any(secret in str(denied.value) for secret in server.keys[name][1:])
 
 
-def test_a_producer_reads_lists_changes_and_deletes_nothing(
+def test_producer_cannot_read_list_change_or_delete(
     server: Guarded, queue_of: Callable[[str], Queue]
 ) -> None:
     queue = queue_of("producer")
@@ -326,7 +326,7 @@ def test_the_ring_of_a_producer_starts_its_task(watched, name: str) -> None:
         running.result(30)
 
 
-def test_a_producer_that_may_not_ring_submits_all_the_same_and_is_told_once(
+def test_producer_without_doorbell_permission_submits_and_warns_once(
     watched, queue_of: Callable[[str], Queue], caplog: pytest.LogCaptureFixture
 ) -> None:
     root, (producer, sent) = queue_of(guarded.ROOT), watched("producer-denied")
@@ -341,7 +341,7 @@ def test_a_producer_that_may_not_ring_submits_all_the_same_and_is_told_once(
     assert "s3:PutObject" in warning
 
 
-def test_a_worker_that_may_not_write_the_journal_works_and_is_told_once(queue_of, caplog) -> None:
+def test_worker_without_journal_permission_works_and_warns_once(queue_of, caplog) -> None:
     root = queue_of(guarded.ROOT)
     root.submit("anything")
 
@@ -420,7 +420,7 @@ def test_with_a_condition_on_the_prefix_all_works_and_no_other_prefix_is_listed(
             server.client(f"{role}-narrowed").list_objects_v2(Bucket=BUCKET, Prefix=prefix)
 
 
-def test_a_reader_passes_over_keys_that_lead_nowhere(
+def test_reader_skips_dangling_keys(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     world = World()

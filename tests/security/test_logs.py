@@ -39,7 +39,7 @@ def logged(formatter: logging.Formatter) -> list[str]:
 
 
 @pytest.mark.parametrize("in_colour", [False, True])
-def test_no_words_of_others_pass_for_a_record_of_a_text_log(in_colour: bool) -> None:
+def test_untrusted_text_cannot_forge_text_log_records(in_colour: bool) -> None:
     lines = logged(TextFormatter(in_colour=in_colour, with_pid=True))
 
     assert not [line for line in lines if line.startswith(FORGED[:4]) and "[" not in line]
@@ -47,14 +47,14 @@ def test_no_words_of_others_pass_for_a_record_of_a_text_log(in_colour: bool) -> 
     assert [line for line in lines if "WARNING" in line and "broken\\n" in line]
 
 
-def test_no_words_of_others_steer_the_terminal_that_shows_a_text_log() -> None:
+def test_text_log_escapes_control_characters() -> None:
     told = "\n".join(logged(TextFormatter(in_colour=False, with_pid=False)))
 
     assert not [each for each in told if not (each.isprintable() or each == "\n")]
     assert "\\x1b]0;title\\x07" in told
 
 
-def test_a_json_log_has_one_object_for_each_event_and_its_words_as_they_were() -> None:
+def test_json_log_has_one_object_per_event_with_text_unchanged() -> None:
     lines = logged(JsonFormatter())
 
     records = [json.loads(line) for line in lines if line]

@@ -36,9 +36,7 @@ TRICKS = [
 
 
 @pytest.mark.parametrize("name", TRICKS)
-def test_a_task_type_that_plays_tricks_is_refused_before_anything_is_written(
-    queue: Queue, name: str
-) -> None:
+def test_malicious_task_type_is_rejected_before_any_write(queue: Queue, name: str) -> None:
     with pytest.raises(InvalidOptions, match="is not a task type"):
         queue.submit(name)
 
@@ -58,7 +56,7 @@ def test_a_task_type_of_dots_stays_within_its_entry(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", [*TRICKS, "locks/sweep", "../workers/w"])
-def test_an_id_that_plays_tricks_leads_to_no_task_and_to_no_read(queue: Queue, name: str) -> None:
+def test_malicious_id_is_not_found_and_causes_no_read(queue: Queue, name: str) -> None:
     for act in (queue.get, queue.cancel, queue.history, queue.archive):
         with pytest.raises(TaskNotFound):
             act(name)
@@ -68,7 +66,7 @@ def test_an_id_that_plays_tricks_leads_to_no_task_and_to_no_read(queue: Queue, n
     "prefix",
     ["../x", "a/../b", "..", "a/./b", "a//b", "a\nb", "a\0b", "a\ud800", "\x1b[2J", "x" * 701],
 )
-def test_a_prefix_that_plays_tricks_is_refused(prefix: str) -> None:
+def test_malicious_prefix_is_rejected(prefix: str) -> None:
     for given in ({"url": f"s3://my-bucket/{prefix}"}, {"bucket": "my-bucket", "prefix": prefix}):
         with pytest.raises(ConfigurationError, match="prefix") as refused:
             connect(**given)
@@ -96,7 +94,7 @@ def test_options_of_sqlite_can_not_be_slipped_into_its_url(tmp_path: Path) -> No
     assert (tmp_path / "queue.db?mode=memory").exists()
 
 
-def test_a_health_file_that_is_a_link_changes_no_content_of_what_it_leads_to(
+def test_symlinked_health_file_does_not_overwrite_its_target(
     tmp_path: Path,
 ) -> None:
     (tmp_path / "precious").write_text("content")

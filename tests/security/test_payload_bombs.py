@@ -59,7 +59,7 @@ def test_a_handler_that_returns_a_bomb_fails_and_the_worker_goes_on() -> None:
 
 
 @pytest.mark.parametrize("value", [7, 8, 9, 10, 15, 16, 99, 100, 127, 128, 255, 256, 999, 10**50])
-def test_what_is_counted_is_never_more_than_the_size(value: int) -> None:
+def test_size_estimate_never_exceeds_json_size(value: int) -> None:
     """So nothing that fits is refused."""
     payload = [value] * 1000
 

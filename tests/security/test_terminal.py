@@ -82,7 +82,7 @@ def is_harmless(shown: str, but: str) -> bool:
 
 
 @pytest.mark.parametrize("is_terminal", "01")
-def test_a_report_shows_a_trick_in_the_place_of_an_error(
+def test_report_escapes_control_characters_in_error_location(
     queue: Queue, run: Callable[..., str], is_terminal: str
 ) -> None:
     poison(queue, f"Error: x ({ALL})")
@@ -93,9 +93,7 @@ def test_a_report_shows_a_trick_in_the_place_of_an_error(
     assert [written for _, written in TRICKS.values() if written not in shown] == []
 
 
-def test_on_a_terminal_a_trick_is_shown_and_not_played(
-    queue: Queue, run: Callable[..., str]
-) -> None:
+def test_terminal_output_escapes_control_characters(queue: Queue, run: Callable[..., str]) -> None:
     task_id = poison(queue, ALL)
 
     for command in commands(task_id):
@@ -112,7 +110,7 @@ def test_on_a_terminal_a_trick_is_shown_and_not_played(
 
 
 @pytest.mark.parametrize("what", TRICKS)
-def test_in_a_pipe_a_trick_is_shown_and_json_has_it_exactly(
+def test_piped_output_escapes_control_characters_and_json_keeps_them(
     what: str, queue: Queue, run: Callable[..., str]
 ) -> None:
     trick, written = TRICKS[what]
@@ -127,14 +125,16 @@ def test_in_a_pipe_a_trick_is_shown_and_json_has_it_exactly(
     assert told["history"][0]["by"] == trick
 
 
-def test_no_command_passes_a_trick_into_a_pipe(queue: Queue, run: Callable[..., str]) -> None:
+def test_no_command_writes_control_characters_to_a_pipe(
+    queue: Queue, run: Callable[..., str]
+) -> None:
     shown = {command[0]: run(*command) for command in commands(poison(queue, ALL))}
 
     assert is_harmless("".join(shown.values()), but="\t\n")
     assert len(shown["list"].splitlines()) == len(shown["workers"].splitlines()) == 1
 
 
-def test_a_real_terminal_gets_no_colour_that_is_not_ours(queue: Queue, url: str) -> None:
+def test_real_terminal_gets_no_injected_colour_codes(queue: Queue, url: str) -> None:
     task_id = poison(queue, "\x1b[5;41m")
 
     shown = on_terminal({**os.environ, "BUQUET_URL": url}, "status", task_id)

@@ -38,4 +38,4 @@ def test_each_test_of_security_is_named_by_a_threat() -> None:
         for name in re.findall(r"^def (test_\w+)", path.read_text("utf-8"), re.MULTILINE)
     }
 
-    assert there - named == {"test_what_is_counted_is_never_more_than_the_size"}
+    assert there - named == {"test_size_estimate_never_exceeds_json_size"}

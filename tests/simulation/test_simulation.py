@@ -144,7 +144,7 @@ def test_cancels_and_pauses_arrive_on_time() -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", [*RING_SPANS, "slow", "late", "rejected"])
-def test_a_fate_reaches_the_ring_of_a_submit_and_its_task_still_starts(kind: str) -> None:
+def test_task_starts_despite_fault_injected_into_doorbell_write(kind: str) -> None:
     submit = Act(5.0, "submit", scripts=((("ok", 0.1),),))
     actors = Actor("producer", "producer", acts=(submit,)), Actor("worker", "worker", poll=2.0)
     fate = Fate("producer", 1, kind, 5.0, "put doorbell")
@@ -162,7 +162,7 @@ def test_a_fate_reaches_the_ring_of_a_submit_and_its_task_still_starts(kind: str
     [pytest.param(path, marks=() if path.stem in QUICK else pytest.mark.long) for path in KEPT],
     ids=lambda path: path.stem,
 )
-def test_what_once_broke_a_guarantee_no_longer_does(path: Path) -> None:
+def test_past_guarantee_violations_do_not_recur(path: Path) -> None:
     assert run(Plan.from_json(path.read_text())).violation is None
 
 
@@ -182,7 +182,7 @@ def test_a_seed_gives_the_same_run_in_any_process(seed: int, hash_seed: str) -> 
     assert found.stdout.strip() == here
 
 
-def test_a_plan_that_was_written_down_is_the_same_when_it_is_read() -> None:
+def test_plan_serialization_round_trips() -> None:
     plans = [
         doorbell_plans.vary(draw(seed))
         for draw in (make, feature_plans.make, prompt_plans.make)
@@ -199,7 +199,7 @@ def test_a_few_seeds_see_trouble_of_every_kind_and_every_guarantee_holds() -> No
     assert TROUBLE.difference(*map(trouble_in, outcomes)) == set(), RENEW
 
 
-def test_what_breaks_a_guarantee_is_shown_with_as_little_as_it_takes() -> None:
+def test_failing_plan_is_shrunk_to_a_minimal_case() -> None:
     def breaks(plan: Plan) -> Outcome:
         """A run that goes wrong if there are a worker and a sweeper."""
         kinds = {actor.kind for actor in plan.actors}

@@ -58,7 +58,7 @@ class InvertsIfNoneMatch(MemoryStore):
     ],
     ids=lambda value: type(value).__name__,
 )
-def test_each_check_says_what_came(store: Store, what_came: str) -> None:
+def test_failed_check_describes_what_the_store_did(store: Store, what_came: str) -> None:
     with pytest.raises(StoreUnsuitable, match=what_came):
         check_store(store)
 
@@ -248,7 +248,7 @@ def _patient_races(monkeypatch):
 
 @pytest.mark.usefixtures("_patient_races")
 @pytest.mark.parametrize("condition", ["if_absent", "if_match"])
-def test_only_a_race_shows_that_a_store_tests_and_writes_in_two_steps(condition):
+def test_only_race_check_detects_non_atomic_conditional_writes(condition):
     store = WritesAfterItsTest(condition)
 
     check_store(store)
@@ -264,7 +264,7 @@ def test_a_good_store_passes_the_races_and_is_left_as_it_was(store):
     assert store.list("") == []
 
 
-def test_the_races_end_without_the_losers_that_a_store_keeps_waiting(monkeypatch):
+def test_race_check_does_not_wait_for_stalled_losers(monkeypatch):
     monkeypatch.setattr(checks, "RACE_SECONDS", 0.01)
     is_over, answers = threading.Event(), SimpleQueue()
 

@@ -85,14 +85,14 @@ def test_without_arguments_the_environment_decides(monkeypatch: pytest.MonkeyPat
     assert (store.bucket, store.prefix) == ("from-env", "pre/")
 
 
-def test_a_url_goes_before_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_url_overrides_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("BUQUET_URL", "s3://from-env")
 
     assert opened("s3://given").bucket == "given"
 
 
 @pytest.mark.parametrize("value", [None, ""])
-def test_without_any_the_error_says_what_to_set(
+def test_missing_store_location_error_says_what_to_set(
     value: str | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if value is not None:
@@ -115,7 +115,7 @@ def test_the_endpoint_may_come_from_the_environment(
     store.close()
 
 
-def test_an_endpoint_that_is_given_goes_before_the_environment(
+def test_explicit_endpoint_overrides_the_environment(
     moto: S3Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("BUQUET_ENDPOINT_URL", "http://127.0.0.1:1")
@@ -194,9 +194,7 @@ def test_a_folder_with_an_impossible_name_is_named(name: str) -> None:
         ("ulr", "url"),
     ],
 )
-def test_an_option_that_there_is_not_is_named_with_the_one_that_is_meant(
-    url: str, option: str, close: str
-) -> None:
+def test_unknown_option_gets_a_suggestion(url: str, option: str, close: str) -> None:
     with pytest.raises(ConfigurationError) as caught:
         open_store(url, **{option: "x"})
 
@@ -210,14 +208,14 @@ def test_every_option_of_the_s3_store_can_be_given() -> None:
     assert taken == set(OPTIONS) - {"path"}
 
 
-def test_a_home_folder_is_to_be_written_out(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tilde_in_url_is_rejected_with_the_full_path(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", "/home/ann")
 
     with pytest.raises(ConfigurationError, match="Use the full path: '/home/ann/"):
         open_store("sqlite:///~/q.db")
 
 
-def test_a_path_that_is_given_as_a_url_belongs_into_another_option() -> None:
+def test_path_passed_as_url_suggests_the_path_option() -> None:
     with pytest.raises(ConfigurationError, match=r"Pass the path of a file as path="):
         opened(Path("queue.db"))
 
@@ -229,7 +227,7 @@ def test_a_file_name_with_a_control_character_is_refused(end: str) -> None:
 
 
 @pytest.mark.parametrize("seconds", [0, -1, 1e9])
-def test_a_patience_out_of_range_is_refused(seconds: float) -> None:
+def test_give_up_after_out_of_range_is_rejected(seconds: float) -> None:
     with pytest.raises(ConfigurationError, match="give_up_after"):
         open_store("memory:", give_up_after=seconds)
 
@@ -240,7 +238,7 @@ def test_blanks_around_a_url_are_refused_and_not_taken_for_part_of_a_name(url: s
         open_store(url)
 
 
-def test_no_prefix_may_be_given_as_none() -> None:
+def test_prefix_none_means_empty_prefix() -> None:
     assert opened(bucket="bucket", prefix=None).prefix == ""
 
 

@@ -232,7 +232,7 @@ class Server(BucketStore):
 
 
 @pytest.mark.long
-def test_the_kit_finds_a_client_that_is_shared_with_a_fork_unless_the_base_makes_it():
+def test_conformance_kit_detects_client_shared_across_fork():
     class Careless(Server):
         client = os.getpid()
 

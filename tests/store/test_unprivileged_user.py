@@ -12,7 +12,7 @@ from tests.store.shut_out import shut_out
 
 
 @pytest.mark.no_wine
-def test_a_user_who_is_shut_out_still_imports_from_a_private_checkout(
+def test_unprivileged_user_can_import_from_private_checkout(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     checkout = tmp_path / "checkout"

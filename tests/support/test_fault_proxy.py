@@ -168,7 +168,7 @@ def test_a_connection_that_is_cut_after_the_request_has_it_served(client_of: Cli
     assert client.hits == 1
 
 
-def test_of_several_acts_each_has_its_turn(client_of: ClientOf) -> None:
+def test_either_applies_each_of_its_faults(client_of: ClientOf) -> None:
     client = client_of(fault_proxy.either(fault_proxy.cut_before, fault_proxy.refuse("500 No")))
 
     seen = [client.ask("PUT") for _ in range(20)]
@@ -253,9 +253,7 @@ def test_an_answer_that_trickles_in_is_whole_and_comes_in_pieces(client_of: Clie
     [fault_proxy.delay(0.5), fault_proxy.trickle_request(5, 0.5)],
     ids=["delay", "trickle_request"],
 )
-def test_what_outlasts_the_client_is_served_when_it_has_given_up(
-    act: Act, client_of: ClientOf
-) -> None:
+def test_outlast_serves_request_after_client_times_out(act: Act, client_of: ClientOf) -> None:
     def act_once_the_client_has_left(exchange: fault_proxy.Exchange) -> bool:
         await_true(exchange.is_given_up)
         return act(exchange)
@@ -270,7 +268,7 @@ def test_what_outlasts_the_client_is_served_when_it_has_given_up(
     assert client.hits == 1
 
 
-def test_what_was_to_outlast_the_client_and_did_not_is_not_counted(client_of: ClientOf) -> None:
+def test_outlast_is_not_counted_if_client_does_not_time_out(client_of: ClientOf) -> None:
     client = client_of(fault_proxy.outlast(fault_proxy.delay(0)))
 
     seen = client.ask("PUT")
@@ -306,7 +304,7 @@ def test_a_fault_that_needs_a_body_waits_for_a_request_that_has_one(client_of: C
     assert client.hits == 1
 
 
-def test_an_act_without_an_effect_is_not_counted(client_of: ClientOf) -> None:
+def test_fault_without_effect_is_not_counted(client_of: ClientOf) -> None:
     def pass_on(exchange: Exchange) -> bool:
         exchange.connection.sendall(exchange.serve())
         return False

@@ -48,9 +48,7 @@ def calls(store: FaultyStore) -> Counter[str]:
 # --- expiring
 
 
-def test_a_sweep_expires_what_is_late_and_a_second_finds_nothing(
-    world: World, queue: Queue
-) -> None:
+def test_sweep_expires_late_tasks_and_second_sweep_finds_none(world: World, queue: Queue) -> None:
     late = [queue.submit("ok", number, ttl_seconds=1) for number in range(10)]
     fresh = queue.submit("ok", 99, ttl_seconds=3600)
     plain = queue.submit("ok", 100)
@@ -129,7 +127,7 @@ def test_tasks_of_a_type_that_nobody_handles_expire_all_the_same(
     assert queue.get(task.id).attempt == 0
 
 
-def test_late_tasks_far_behind_the_oldest_thousand_are_met(
+def test_late_task_beyond_the_first_page_is_expired(
     world: World, queue: Queue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shrink_pages(monkeypatch)  # a hundred stand for the thousand
@@ -147,7 +145,7 @@ def test_late_tasks_far_behind_the_oldest_thousand_are_met(
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", ["memory", pytest.param("sqlite", marks=pytest.mark.long)])
-def test_parallel_sweeps_over_five_hundred_share_them(
+def test_parallel_sweeps_expire_each_task_once(
     kind: str, world: World, request: pytest.FixtureRequest
 ) -> None:
     store: Store = world.store if kind == "memory" else request.getfixturevalue("sqlite_store")
@@ -197,7 +195,7 @@ def test_the_tasks_of_a_dead_worker_are_recovered(world: World, queue: Queue) ->
         assert "worker lost" in (again.last_error or "")
 
 
-def test_tasks_of_a_dead_worker_without_attempts_or_time_left_end(
+def test_lost_tasks_fail_without_retries_or_expire_past_deadline(
     world: World, queue: Queue
 ) -> None:
     spent = claim(queue, queue.submit("ok", 1, max_retries=0))
@@ -240,7 +238,7 @@ def test_a_record_of_an_hour_ago_is_deleted_and_a_fresh_one_kept(
     assert report.tidied == 1
 
 
-def test_a_record_that_cannot_be_read_is_that_of_a_dead_worker(
+def test_unreadable_worker_record_counts_as_dead_worker(
     world: World, queue: Queue, caplog: pytest.LogCaptureFixture
 ) -> None:
     claim(queue, queue.submit("ok", 1))
@@ -252,9 +250,7 @@ def test_a_record_that_cannot_be_read_is_that_of_a_dead_worker(
     assert "Skipping a worker record" in caplog.text
 
 
-def test_a_worker_that_dies_after_a_sweep_has_looked_is_found_out_by_the_next(
-    world: World, queue: Queue
-) -> None:
+def test_worker_that_dies_after_a_sweep_is_detected_by_the_next(world: World, queue: Queue) -> None:
     task = queue.submit("ok", 1, ttl=timedelta(days=1), max_retries=0)
     sweeper = world.sweeper(queue)
     sweeper.sweep_once()
@@ -271,7 +267,7 @@ def test_a_worker_that_dies_after_a_sweep_has_looked_is_found_out_by_the_next(
 
 
 @pytest.mark.long
-def test_pages_of_tasks_for_later_and_of_ended_ones_cost_a_sweep_nothing(
+def test_delayed_and_finished_tasks_cost_a_sweep_nothing(
     world: World, queue: Queue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shrink_pages(monkeypatch)
@@ -370,7 +366,7 @@ def test_an_entry_without_a_batch_is_left_alone_for_an_hour(world: World, queue:
     assert world.ready() == []
 
 
-def test_an_entry_of_a_commit_in_the_making_is_left_alone(world: World, queue: Queue) -> None:
+def test_entry_of_in_progress_commit_is_kept(world: World, queue: Queue) -> None:
     queue.submit("ok", 1)
     [key] = world.ready()
     entry = parse_entry(key)
@@ -463,7 +459,7 @@ def test_a_full_sweep_does_not_move_an_entry_that_was_written_meanwhile(world: W
     assert entry.generation == 1
 
 
-def test_a_full_sweep_leaves_an_entry_for_later_for_later(world: World, queue: Queue) -> None:
+def test_full_sweep_restores_delayed_entry_at_its_due_time(world: World, queue: Queue) -> None:
     world.give_object(queue.submit("ok", 1, delay=timedelta(hours=9)))
     world.store.delete(world.ready())
 
@@ -476,7 +472,7 @@ def test_a_full_sweep_leaves_an_entry_for_later_for_later(world: World, queue: Q
     assert world.missing_entries() == set()
 
 
-def test_a_full_sweep_visits_what_is_for_later(world: World, queue: Queue) -> None:
+def test_full_sweep_visits_delayed_tasks(world: World, queue: Queue) -> None:
     for number in range(5):
         queue.submit("ok", number, delay=timedelta(hours=1))
 
@@ -532,9 +528,7 @@ def test_a_sweep_whose_index_cannot_be_read_fails(world: World) -> None:
         world.sweeper(world.queue(Blind(world.store))).sweep_once()
 
 
-def test_a_sweep_that_others_keep_getting_in_the_way_of_gives_up_on_the_batch(
-    world: World, queue: Queue
-) -> None:
+def test_sweep_gives_up_on_batch_under_contention(world: World, queue: Queue) -> None:
     world.give_object(queue.submit("ok", 1, ttl_seconds=1))
     world.clock.advance(seconds=1)
 
@@ -595,7 +589,7 @@ def test_of_many_sweepers_one_sweeps_each_interval() -> None:
 
 
 @pytest.mark.parametrize(("dies", "sweeps"), [(True, 2), (False, 3)], ids=["dies", "stops"])
-def test_when_the_sweeper_in_turn_goes_another_takes_over(dies: bool, sweeps: int) -> None:
+def test_another_sweeper_takes_over_when_lock_holder_leaves(dies: bool, sweeps: int) -> None:
     world = World(FakeClock(sleeping_advances=False))
     first = Loop(world, seed=1)
     world.clock.await_waiters(1)
@@ -628,7 +622,7 @@ def test_a_sweeper_that_stops_leaves_the_lock_of_another_alone() -> None:
     assert world.store.get(lock_key("sweep")).body == taken
 
 
-def test_a_sweeper_that_sweeps_rarely_does_not_keep_others_from_it() -> None:
+def test_infrequent_sweeper_does_not_block_other_sweepers() -> None:
     world = World(FakeClock(sleeping_advances=False))
     rare = Loop(world, seed=1, interval=3600)
     world.clock.await_waiters(1)
@@ -668,7 +662,7 @@ def test_a_sweeper_that_prunes_does_so_while_another_one_sweeps() -> None:
         loop.end()
 
 
-def test_a_turn_taken_by_a_wrong_clock_ends_all_the_same() -> None:
+def test_sweep_lock_taken_with_wrong_clock_still_expires() -> None:
     world = World(FakeClock(sleeping_advances=False))
     world.store.put(lock_key("sweep"), b'{"until": "2099-01-01T00:00:00Z"}')
     loop = Loop(world, seed=1)
@@ -685,7 +679,7 @@ def test_a_turn_taken_by_a_wrong_clock_ends_all_the_same() -> None:
 @pytest.mark.parametrize(
     "junk", [b"junk", b"{}", b"[]", b'{"until": 5}', b'{"until": "2099-01-01T00:00:00"}']
 )
-def test_a_lock_that_cannot_be_read_is_nobodys(junk: bytes) -> None:
+def test_unreadable_lock_is_treated_as_free(junk: bytes) -> None:
     world = World(FakeClock(sleeping_advances=False))
     world.store.put(lock_key("sweep"), junk)
     loop = Loop(world, seed=1)
@@ -729,7 +723,7 @@ def test_a_sweep_on_sqlite_does_what_it_does_elsewhere(sqlite_store: SqliteStore
     assert sqlite_store.list(ENDED) != []
 
 
-def test_a_turn_taken_before_the_clock_was_set_back_keeps_nobody_from_sweeping() -> None:
+def test_lock_taken_before_clock_was_set_back_does_not_block_sweeps() -> None:
     world = World(FakeClock(sleeping_advances=False))
     locks = [Lock(world.queue(seed=seed).ledger, "sweep") for seed in (1, 2)]
     minute = timedelta(minutes=1)
@@ -765,7 +759,7 @@ def test_a_sweeper_that_saw_all_of_a_batch_running_still_expires_what_was_releas
     assert queue.get(tasks[0].id).status is TaskStatus.EXPIRED
 
 
-def test_a_full_sweep_deletes_what_a_worker_left_that_died_while_it_tried_the_store(
+def test_full_sweep_deletes_old_leftovers_of_store_checks(
     world: World,
 ) -> None:
     old, young = "locks/check-1111111111111111", "locks/check-2222222222222222"
@@ -780,7 +774,7 @@ def test_a_full_sweep_deletes_what_a_worker_left_that_died_while_it_tried_the_st
     assert world.store.get(young) is not None
 
 
-def test_the_backlog_is_what_a_sweep_has_left(world: World, queue: Queue) -> None:
+def test_reported_backlog_excludes_tasks_the_sweep_expired(world: World, queue: Queue) -> None:
     queue.submit("mail", 1)
     queue.submit("mail", 2, ttl_seconds=5)
     queue.submit("mail", 3, ttl_seconds=5, depends_on=queue.submit("other", 1))

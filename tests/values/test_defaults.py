@@ -79,7 +79,7 @@ def test_calls_that_differ_keep_keys_of_their_own(tasks, hint, values, order):
     assert len({function.submit(each).id for each in values[::order] * 2}) == len(values)
 
 
-def test_the_stored_form_of_a_record_is_the_same_call(tasks):
+def test_stored_json_form_deduplicates_with_typed_call(tasks):
     task = echo(tasks, Line, unique=True).submit(Line(PRICE))
 
     for input in (task.input, {"value": {"price": "1.50"}}):
@@ -106,7 +106,7 @@ def test_a_debounce_and_its_copies_have_the_fields_of_the_last_call(tasks, first
     assert [each.model_fields_set for each in function.received] == [last.model_fields_set] * 2
 
 
-def test_a_note_that_an_older_version_has_left_behind_is_ignored(tasks):
+def test_stale_unset_field_flags_from_older_version_are_ignored(tasks):
     task = echo(tasks, Patch).submit(UNSET)
     facts = transitions.Facts(now=task.created_at, by="old")
     replaced = transitions.replace(task, facts, input=task.input, available_at=facts.now)
@@ -179,7 +179,7 @@ def test_a_validator_may_accept_a_former_name(tasks, take):
 
 
 @pytest.mark.parametrize(("fee", "event"), [(1, "deferred"), (0, "completed")])
-def test_a_join_waits_for_code_that_knows_what_was_put_in_a_result(tasks, fee, event):
+def test_join_is_deferred_if_result_sets_a_field_unknown_to_its_code(tasks, fee, event):
     new = record(fee=0)
     part = finished(tasks, echo(tasks, new).submit(new(PRICE, fee)))
     function = echo(tasks := redeployed(tasks), record())

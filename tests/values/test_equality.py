@@ -161,7 +161,7 @@ def verdict(seed, send):
 
 @pytest.mark.parametrize("seeds", [range(50), pytest.param(range(50, 150), marks=pytest.mark.long)])
 @pytest.mark.parametrize("send", [as_argument, as_result])
-def test_a_value_arrives_equal_or_the_user_is_told(send, seeds):
+def test_value_round_trips_or_loss_is_reported(send, seeds):
     a_seed_of = {verdict(seed, send): seed for seed in seeds}
 
     assert a_seed_of.keys() == {"equal", "warned", "refused"}, a_seed_of

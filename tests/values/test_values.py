@@ -199,7 +199,7 @@ def test_the_annotation_decides_what_arrives(tasks, hint, value, received):
         (Customer, Customer(customerId=ID, friend=Vip(customerId=ID)), ".friend is of type Vip"),
     ],
 )
-def test_a_value_that_would_not_arrive_as_it_is_is_refused(tasks, hint, value, says):
+def test_value_that_would_not_round_trip_is_rejected(tasks, hint, value, says):
     with pytest.raises(InvalidPayload) as refusal:
         echo(tasks, hint).submit(value)
 
@@ -243,7 +243,7 @@ def test_a_value_that_cannot_be_converted_is_not_logged(tasks, caplog):
     assert "secret" not in caplog.text
 
 
-def test_a_model_keeps_none_apart_from_not_given(tasks):
+def test_model_distinguishes_none_from_unset(tasks):
     function = echo(tasks, Customer)
 
     finished(tasks, function.submit(Customer(customerId=ID, seen=None)))
@@ -259,7 +259,7 @@ def test_the_decimal_context_of_the_application_rounds_nothing(tasks):
         assert function.result(finished(tasks, function.submit(value))) == value
 
 
-def test_endless_values_are_refused(tasks):
+def test_cyclic_and_exponentially_large_values_are_rejected(tasks):
     function, cycle, wide = echo(tasks, Category), Category([]), Category([])
     cycle.children += [cycle, cycle]
     for _ in range(40):

@@ -64,7 +64,7 @@ def test_a_worker_on_s3_enforces_timeouts(windows, moto, moto_store):
     assert "it ran for longer than 0.2 seconds" in windows.run(*WORKER, "--burst")
 
 
-def test_a_pattern_names_no_files_and_ctrl_c_ends_a_tail(windows):
+def test_type_pattern_is_not_glob_expanded_and_ctrl_c_stops_tail(windows):
     with windows.queue() as queue:
         task = queue.submit("app.mail")
     tail = windows.start(*BUQUET, "tail", "--type", "app.*", "--since", "1h")

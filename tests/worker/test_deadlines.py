@@ -18,7 +18,7 @@ def worker_with(world: World, handler: Any, task_type: str = "job", **settings: 
     return worker
 
 
-def test_a_deadline_that_passes_while_another_task_has_the_thread_is_kept(world: World) -> None:
+def test_task_expires_while_waiting_for_a_busy_thread(world: World) -> None:
     ran: list[str] = []
 
     def handler(input: str) -> None:
@@ -78,7 +78,7 @@ def test_a_retry_that_would_come_too_late_expires_the_task_there_and_then(world:
     assert "not before its deadline" in found.history[-1].details["reason"]
 
 
-def test_time_allowed_to_wait_and_time_allowed_to_run_are_two_things(world: World) -> None:
+def test_ttl_and_timeout_are_independent(world: World) -> None:
     task = world.queue().submit("job", 1, ttl_seconds=1, timeout_seconds=60)
     world.clock.advance(seconds=0.5)
 
@@ -87,7 +87,7 @@ def test_time_allowed_to_wait_and_time_allowed_to_run_are_two_things(world: Worl
     assert world.queue().get(task.id).status is TaskStatus.COMPLETED
 
 
-def test_a_task_that_has_started_runs_on_though_sweepers_meet_its_deadline(world: World) -> None:
+def test_running_task_is_not_expired_by_sweeps(world: World) -> None:
     task = world.queue().submit("job", 1, ttl_seconds=1)
 
     def handler(input: int, context: Any) -> str:
@@ -103,7 +103,7 @@ def test_a_task_that_has_started_runs_on_though_sweepers_meet_its_deadline(world
     assert (found.status, found.output) == (TaskStatus.COMPLETED, "late, but begun in time")
 
 
-def test_a_window_is_kept_from_both_sides(world: World) -> None:
+def test_task_starts_only_between_schedule_at_and_expires_at(world: World) -> None:
     queue, noon = world.queue(), world.clock.now()
     plain = queue.submit("ok", 1, schedule_at=noon + timedelta(minutes=5))
     window = queue.submit(
@@ -136,7 +136,7 @@ def test_a_thousand_tasks_that_came_too_late_are_counted_and_not_called(world: W
     assert stats.unfinished == {}
 
 
-def test_putting_off_does_not_stretch_the_life_of_a_task(world: World) -> None:
+def test_rescheduling_does_not_extend_the_deadline(world: World) -> None:
     task = world.queue().submit("job", 1, ttl_seconds=60)
 
     def handler(input: int) -> None:
@@ -153,7 +153,7 @@ def test_putting_off_does_not_stretch_the_life_of_a_task(world: World) -> None:
     assert found.attempt == 0 or found.reschedule_count == 3
 
 
-def test_a_handler_may_extend_the_deadline_when_it_puts_a_task_off(world: World) -> None:
+def test_handler_can_extend_the_deadline_when_rescheduling(world: World) -> None:
     task = world.queue().submit("job", 1, ttl_seconds=60)
     calls: list[int] = []
 
@@ -244,7 +244,7 @@ def test_waiting_for_an_expired_task_gives_the_same_error_each_time(world: World
     assert seen == [world.clock.now()] * 2
 
 
-def test_no_ttl_and_a_ttl_of_nothing_are_different(world: World) -> None:
+def test_no_ttl_differs_from_zero_ttl(world: World) -> None:
     queue = world.queue()
     for_ever = queue.submit("ok", 1, ttl=None)
     never = queue.submit("ok", 2, ttl=timedelta(0))
@@ -257,7 +257,7 @@ def test_no_ttl_and_a_ttl_of_nothing_are_different(world: World) -> None:
     assert queue.get(never.id).status is TaskStatus.EXPIRED
 
 
-def test_a_deadline_in_the_past_is_stored_and_expires_at_the_first_look(world: World) -> None:
+def test_past_deadline_is_stored_and_expires_at_first_poll(world: World) -> None:
     queue = world.queue()
     task = queue.submit("ok", 1, expires_at=world.clock.now() - timedelta(days=365 * 80))
     assert task.status is TaskStatus.PENDING

@@ -31,14 +31,14 @@ def submit_all(queue):
         queue.submit("job", number)
 
 
-def test_a_submit(url):
+def test_submit_stays_within_function_call_budget(url):
     with connect(url) as queue:
         queue.submit("job")
 
         assert calls_per_task(lambda: submit_all(queue)) <= 200
 
 
-def test_a_run(url, monkeypatch):
+def test_running_a_task_stays_within_function_call_budget(url, monkeypatch):
     monkeypatch.setattr("buquet.worker.claim.claimed_batch.RESULT_DELAY_SECONDS", 60)
     monkeypatch.delitem(sys.modules, "sentry_sdk", raising=False)  # its scopes would be copied
     with connect(url) as producer, connect(url) as queue:

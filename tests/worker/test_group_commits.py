@@ -147,7 +147,7 @@ def test_the_poll_loop_is_woken_in_time_for_a_result_that_waits(world: Shop) -> 
     assert 0 < run.poller.step().wake_at - world.clock.now().timestamp() <= 0.1
 
 
-def test_a_thread_writes_what_was_collected_before_it_does_anything_but_a_task(
+def test_thread_writes_buffered_results_before_non_task_work(
     world: Shop,
 ) -> None:
     submit(world, 3)
@@ -164,7 +164,7 @@ def test_a_thread_writes_what_was_collected_before_it_does_anything_but_a_task(
     assert {each.task.id for each in run.claims.all()} == {each.task.id for each in others}
 
 
-def test_a_claim_that_another_was_faster_with_costs_the_others_nothing(world: Shop) -> None:
+def test_lost_claim_race_does_not_affect_other_claims_in_group(world: Shop) -> None:
     ids = submit(world, 5)
     run = running(world, lambda input: input)
     cancelled = ids[2]
@@ -185,7 +185,7 @@ def cancel_once(world: Shop, task_id: str) -> None:
         world.queue(seed=500).cancel(task_id)
 
 
-def test_whatever_interrupts_it_each_batch_is_left_as_it_was(world: Shop) -> None:
+def test_interrupted_group_claim_leaves_batches_unchanged(world: Shop) -> None:
     submit(world, 5)
     run = running(world, lambda input: input)
 
@@ -226,7 +226,7 @@ def test_results_whose_write_is_interrupted_are_written_later(world: Shop) -> No
     assert set(world.statuses().values()) == {TaskStatus.COMPLETED}
 
 
-def test_an_error_of_the_store_puts_results_off_with_growing_pauses(
+def test_result_writes_back_off_after_store_error(
     world: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     submit(world, 2)

@@ -95,7 +95,7 @@ def finish_the_next(run: Run) -> None:
     ],
     ids=["the next ends", "a poll", "a heartbeat", "the worker stops"],
 )
-def test_a_result_that_waited_for_others_is_written_with_whatever_comes_next(
+def test_buffered_result_is_included_in_the_next_write(
     world: World, happens: Callable[[Run], Any]
 ) -> None:
     run, [first] = claimed(world, 9)
@@ -132,7 +132,7 @@ def test_a_result_that_is_waiting_is_not_undone_when_its_task_is_released(world:
     assert world.statuses()[first.task.id] is TaskStatus.COMPLETED
 
 
-def test_a_batch_that_was_let_go_of_is_not_claimed_in_once_more(world: World) -> None:
+def test_batch_dropped_by_worker_accepts_no_more_writes(world: World) -> None:
     run, [first] = claimed(world, 1)
     [held] = run._context.batches.all()
     end(run, first)
@@ -225,7 +225,7 @@ def test_a_result_waits_for_no_other_batch(world: World) -> None:
     assert ended(world) == 1
 
 
-def test_results_are_written_also_when_the_claims_of_those_they_waited_for_are_lost(
+def test_buffered_results_are_written_when_other_claims_are_lost(
     world: World,
 ) -> None:
     run, [first] = claimed(world, 2)

@@ -43,7 +43,7 @@ def test_a_rate_lets_a_burst_start_at_once_and_then_one_after_another() -> None:
     assert limit.opens_in(0) == pytest.approx(6)
 
 
-def test_leave_that_was_not_made_use_of_is_not_lost() -> None:
+def test_unused_rate_limit_token_is_returned() -> None:
     limit = LocalLimit(2, parse_rate("2/h"))
 
     limit.take(2, 0)
@@ -72,7 +72,7 @@ def test_an_invalid_rate_is_refused(text: Any) -> None:
     [{"concurrency": 0}, {"concurrency": "2"}, {"rate": "x"}, {"timeout_seconds": 0}],
     ids=str,
 )
-def test_limits_that_make_no_sense_are_refused_at_once(options: dict[str, Any]) -> None:
+def test_invalid_limits_are_rejected_immediately(options: dict[str, Any]) -> None:
     worker = Worker(Queue(MemoryStore()), check=False)
 
     with pytest.raises(InvalidOptions):
@@ -129,7 +129,7 @@ def test_a_limited_type_leaves_the_threads_to_others(world: World) -> None:
     assert len(calls) == 4
 
 
-def test_what_waits_for_a_limit_in_a_batch_that_is_held_is_offered_when_it_opens(
+def test_limited_task_in_held_batch_starts_when_a_slot_frees(
     world: World,
 ) -> None:
     single = world.queue(seed=3).submit("job", 1, priority=1)
@@ -181,7 +181,7 @@ def claims_while_running(world: World, worker: Worker, task_type: str = "job") -
     return seen
 
 
-def test_short_tasks_are_claimed_ahead(world: World) -> None:
+def test_short_tasks_are_prefetched(world: World) -> None:
     world.queue().submit_many([("job", number) for number in range(10)])
     worker = Worker(world.queue(seed=2), check=False, threads=1)
     seen = claims_while_running(world, worker)
@@ -191,7 +191,7 @@ def test_short_tasks_are_claimed_ahead(world: World) -> None:
     assert max(seen) == 10
 
 
-def test_what_was_claimed_ahead_for_threads_that_are_stuck_is_given_to_others(
+def test_stuck_worker_releases_prefetched_tasks(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("buquet.worker.jobs.MAX_PREFETCH_WAIT_SECONDS", 1.5)
@@ -229,7 +229,7 @@ def test_what_was_claimed_ahead_for_threads_that_are_stuck_is_given_to_others(
     assert queue.get(tasks[0].id).output == "slowly"
 
 
-def test_what_was_claimed_ahead_is_released_in_time_by_a_worker_that_rarely_polls() -> None:
+def test_rarely_polling_worker_releases_prefetched_tasks_in_time() -> None:
     world = World()
     worker = Worker(
         world.queue(seed=9),
@@ -265,7 +265,7 @@ def test_what_was_claimed_ahead_is_released_in_time_by_a_worker_that_rarely_poll
 
 
 @pytest.mark.parametrize("why", ["was with a dying worker", "has no retries"])
-def test_a_task_that_must_not_die_with_others_is_not_claimed_ahead(world: World, why: str) -> None:
+def test_previously_lost_or_non_retryable_task_is_not_prefetched(world: World, why: str) -> None:
     retries = 0 if why == "has no retries" else 3
     tasks = world.queue().submit_many(
         [("job", number) for number in range(10)], max_retries=retries
@@ -282,7 +282,7 @@ def test_a_task_that_must_not_die_with_others_is_not_claimed_ahead(world: World,
     assert len(seen) == 10
 
 
-def test_a_task_that_was_twice_with_a_dying_worker_begins_beside_no_other() -> None:
+def test_task_lost_in_two_worker_crashes_is_started_separately() -> None:
     queue = Queue(MemoryStore())
     worker = Worker(queue, threads=4, check=False)
     beside: list[int] = []
@@ -320,7 +320,7 @@ def test_a_task_that_was_twice_with_a_dying_worker_begins_beside_no_other() -> N
     assert all(end <= start for start, end in zip(begun, ended, strict=True)), beside
 
 
-def test_being_lost_counts_and_a_replay_forgets_it(world: World) -> None:
+def test_lost_count_is_incremented_and_reset_by_replay(world: World) -> None:
     queue = world.queue()
     task = queue.submit("job", 1, max_retries=0)
     dying = Worker(world.queue(seed=2), check=False, lease=timedelta(seconds=5))
@@ -364,7 +364,7 @@ def test_a_type_at_its_limit_is_passed_over_without_a_read(world: World) -> None
     assert calls_of(store, "put", BATCHES) == 2 * len(begun)
 
 
-def test_what_a_limit_holds_back_begins_without_polls() -> None:
+def test_limited_tasks_start_without_further_polls() -> None:
     store = TimedLists(MemoryStore())
     queue = Queue(store)
     for _ in range(60):
@@ -402,7 +402,7 @@ class TimedLists(FaultyStore):
 
 
 @pytest.mark.parametrize("limit", [{"rate": "20/s"}, {"concurrency": 1}], ids=str)
-def test_a_burst_waits_for_what_a_limit_holds_back(limit: dict[str, Any]) -> None:
+def test_burst_waits_for_limited_tasks(limit: dict[str, Any]) -> None:
     queue = Queue(MemoryStore())
     tasks = [queue.submit("api", number) for number in range(30)]
     worker = Worker(queue, threads=4, check=False, poll_min=timedelta(seconds=0.01))
@@ -446,7 +446,7 @@ def test_a_drain_waits_for_no_limit_and_says_how_many_tasks_it_holds_back(world:
     assert worker.drain().left >= 3
 
 
-def test_many_tasks_that_a_limit_holds_back_hide_no_others_from_a_run_with_an_end() -> None:
+def test_rate_limited_backlog_does_not_hide_other_tasks_from_drain() -> None:
     world = World()
     queue = world.queue()
     for number in range(130):
@@ -463,7 +463,7 @@ def test_many_tasks_that_a_limit_holds_back_hide_no_others_from_a_run_with_an_en
     assert {queue.get(task.id).status for task in mails} == {TaskStatus.COMPLETED}
 
 
-def test_a_run_that_could_not_write_its_results_leaves_room_for_the_next_one() -> None:
+def test_failed_result_write_does_not_leak_slot_into_next_drain() -> None:
     class Away(FaultyStore):
         is_away = False
 

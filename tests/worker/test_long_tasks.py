@@ -134,7 +134,7 @@ def finish_one(run: Run) -> None:
     run.pool.do(job)
 
 
-def test_a_damaged_batch_does_not_keep_requests_from_the_tasks_of_others(world: World) -> None:
+def test_damaged_batch_does_not_block_cancellation_of_other_tasks(world: World) -> None:
     tasks = submit(world, 1) + submit(world, 1)
     run = hold(world.queue(seed=2))
     look_into_next(run)
@@ -151,7 +151,7 @@ def test_a_damaged_batch_does_not_keep_requests_from_the_tasks_of_others(world: 
         world.store.put(batch_key(damaged.batch_id), stored.body)
 
 
-def test_a_refresh_stops_when_the_lease_must_be_renewed_and_goes_on_there(world: World) -> None:
+def test_claim_refresh_pauses_for_heartbeat_and_then_resumes(world: World) -> None:
     for _ in range(3):
         submit(world, 1)
     store = FaultyStore(world.store)
@@ -175,7 +175,7 @@ def test_a_refresh_stops_when_the_lease_must_be_renewed_and_goes_on_there(world:
     assert len(set(read[:3])) == 3
 
 
-def test_what_is_due_in_a_batch_that_is_held_is_no_reason_to_poll_again_soon(world: World) -> None:
+def test_due_tasks_in_held_batch_do_not_trigger_early_poll(world: World) -> None:
     submit(world, 5)
     run = hold(world.queue(seed=2), threads=1)
 
@@ -186,7 +186,7 @@ def test_what_is_due_in_a_batch_that_is_held_is_no_reason_to_poll_again_soon(wor
         assert scheduler.plan().scans == ()
 
 
-def test_long_work_lies_in_nobodys_way_for_as_long_as_it_runs(world: World) -> None:
+def test_long_running_batch_is_not_read_by_other_workers_or_sweeps(world: World) -> None:
     run, _ = parked(world)
     for _ in range(40):
         live(world, run, timedelta(minutes=1))
@@ -296,7 +296,7 @@ def test_the_batches_of_a_dead_worker_are_looked_up_by_one_sweep_and_not_by_all(
     assert [call.key for call in store.calls[before:]].count(tasks) == 0
 
 
-def test_a_worker_that_comes_back_and_dies_again_is_found_out_again(world: World) -> None:
+def test_worker_that_returns_and_dies_again_is_detected_again(world: World) -> None:
     run, _ = parked(world, 1)
     sweeper = world.sweeper()
     world.clock.advance(seconds=60)

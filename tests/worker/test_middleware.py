@@ -52,7 +52,7 @@ def test_middleware_surrounds_each_attempt_from_the_outside_in(
     assert "ValueError: broken" in (queue.get(task.id).last_error or "")
 
 
-def test_what_middleware_raises_fails_the_attempt(queue: Queue, worker: Worker) -> None:
+def test_middleware_exception_fails_the_attempt(queue: Queue, worker: Worker) -> None:
     @worker.middleware
     def refuse(context: TaskContext) -> Iterator[None]:
         raise PermanentError("no connection")

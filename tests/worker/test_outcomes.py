@@ -40,7 +40,7 @@ class Unprintable(Exception):
         raise SystemExit
 
 
-def test_an_error_whose_text_cannot_be_had_is_a_failed_attempt(world: World) -> None:
+def test_exception_whose_str_raises_fails_the_attempt(world: World) -> None:
     def handler(input: int) -> None:
         raise Unprintable
 
@@ -89,7 +89,7 @@ class Large:
     """Stands for something that takes much memory."""
 
 
-def test_what_a_failed_handler_had_in_its_hands_is_let_go_at_once(
+def test_locals_of_failed_handler_are_freed_immediately(
     world: World, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(
@@ -215,7 +215,7 @@ def test_no_handler_begins_under_a_lease_that_has_lapsed(world: World) -> None:
     assert {task.id for task in tasks} >= set(world.runs)
 
 
-def test_the_end_of_a_task_in_failed_is_an_error_in_the_log_and_a_retry_a_warning(
+def test_final_failure_logs_error_and_retry_logs_warning(
     world: World, caplog: pytest.LogCaptureFixture
 ) -> None:
     def handler(input: int) -> None:
@@ -290,7 +290,7 @@ def test_a_process_that_a_handler_forked_can_use_the_queue_whatever_other_thread
     assert os.waitstatus_to_exitcode(os.waitpid(children[0], 0)[1]) == 0
 
 
-def test_a_process_forked_while_a_thread_works_a_value_out_can_do_so_itself() -> None:
+def test_fork_during_cached_property_computation_does_not_deadlock() -> None:
     is_at_it, may_go_on = threading.Event(), threading.Event()
 
     class Slow(tuple[Any, ...]):

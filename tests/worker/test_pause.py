@@ -68,7 +68,7 @@ def test_a_worker_at_work_obeys_within_a_heartbeat_and_goes_on_when_resumed() ->
     assert not thread.is_alive()
 
 
-def test_a_burst_does_not_wait_for_what_is_paused() -> None:
+def test_burst_does_not_wait_for_paused_tasks() -> None:
     queue = Queue(World().store)
     queue.submit("ok")
     queue.pause("ok")

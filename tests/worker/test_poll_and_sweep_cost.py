@@ -155,7 +155,7 @@ def test_a_backlog_that_a_worker_can_not_run_hides_no_other_tasks_and_costs_one_
 
 
 @pytest.mark.parametrize("does_all", [Worker.drain, partial(Worker.run, burst=True)])
-def test_what_does_all_that_is_due_finds_it_behind_a_long_backlog(
+def test_drain_and_burst_find_task_behind_a_long_backlog(
     does_all: Callable[[Worker], RunReport],
 ) -> None:
     world = World()

@@ -105,9 +105,7 @@ def test_a_text_that_is_not_a_string_is_refused(world: World) -> None:
     ],
     ids=["none", "surrogate", "long", "unicode"],
 )
-def test_the_text_is_kept_as_far_as_it_can_be_written_down(
-    world: World, text: str, kept: str
-) -> None:
+def test_progress_text_is_sanitized_and_truncated(world: World, text: str, kept: str) -> None:
     seen: list[Progress | None] = []
 
     def handler(context: Any, worker: Worker) -> None:

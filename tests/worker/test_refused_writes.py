@@ -75,9 +75,7 @@ def test_a_worker_whose_claims_are_refused_says_so_once_and_waits(
     assert len(world.runs) == 40
 
 
-def test_a_burst_whose_claims_are_refused_ends_with_the_words_of_the_store(
-    world: World, store: Refusing
-) -> None:
+def test_burst_with_refused_claims_ends_with_the_store_error(world: World, store: Refusing) -> None:
     world.queue().submit("ok")
 
     with pytest.raises(StoreError, match="507"):
@@ -168,7 +166,7 @@ def test_a_drain_whose_results_are_refused_for_long_raises_and_does_not_go_on_fo
 @pytest.mark.parametrize("tasks", [1, 3])
 @pytest.mark.parametrize("refusals", [1, 2, 3, 4, 7])
 @pytest.mark.parametrize("run", [work, Worker.drain])
-def test_a_passing_refusal_neither_fails_nor_repeats_a_task(world, run, refusals, tasks, output):
+def test_transient_refusal_neither_fails_nor_repeats_a_task(world, run, refusals, tasks, output):
     left, calls = [], []
 
     class Moody(FaultyStore):

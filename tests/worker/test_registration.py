@@ -97,14 +97,14 @@ def test_a_hook_that_takes_other_arguments_is_refused(
 
 
 @pytest.mark.parametrize("hook", HOOKS)
-def test_a_hook_may_take_whatever_comes(worker: Worker, hook: str) -> None:
+def test_hook_with_variadic_arguments_is_accepted(worker: Worker, hook: str) -> None:
     getattr(worker, hook)(print)
     getattr(worker, hook)(lambda *arguments, **options: None)
 
 
 @pytest.mark.parametrize("setting", ["lease", "grace", "poll_min", "poll_max", "sweep_interval"])
 @pytest.mark.parametrize("value", [10**20, "1m", timedelta(seconds=-1), timedelta.max])
-def test_a_setting_that_is_no_span_of_time_is_named(setting: str, value: Any) -> None:
+def test_setting_that_is_not_a_duration_is_rejected_by_name(setting: str, value: Any) -> None:
     options: dict[str, Any] = {setting: value}
 
     with pytest.raises(

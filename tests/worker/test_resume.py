@@ -80,7 +80,7 @@ def test_a_task_is_recovered_without_its_workers_record():
 
 
 @pytest.mark.parametrize(("other", "status"), [(WorkerStopping, "completed"), (OSError, "failed")])
-def test_a_group_is_a_stop_only_if_it_has_no_other_error(other, status):
+def test_exception_group_counts_as_shutdown_only_without_other_errors(other, status):
     async def throw(error):
         raise error
 

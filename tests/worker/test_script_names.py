@@ -49,7 +49,7 @@ def test_a_task_runs_however_either_process_was_started(load, producer, consumer
     assert queue.get(task.id).result() == consumer
 
 
-def test_a_name_that_may_mean_another_function_is_left_alone(load):
+def test_ambiguous_script_task_type_stays_pending(load):
     queue = connect("memory:")
     task = queue.submit("jobs.add")
     shop, bank = load("shop.jobs").tasks, load("bank.jobs", "bank").tasks

@@ -92,7 +92,7 @@ def test_a_claim_in_progress_when_a_worker_stops_at_once_is_released() -> None:
     check_that_its_task_is_released(StopsDuringAWrite("claimed"))
 
 
-def test_what_runs_while_a_result_of_its_batch_is_written_is_released_by_a_stop_at_once() -> None:
+def test_immediate_stop_during_result_write_releases_running_task() -> None:
     store = StopsDuringAWrite("completed")
     queue = Queue(store)
     store.worker = worker = Worker(queue, threads=2, check=False)

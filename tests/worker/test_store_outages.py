@@ -157,7 +157,7 @@ def test_a_worker_that_stops_during_an_outage_keeps_no_task_from_others(
     over.set()
 
 
-def test_what_was_claimed_ahead_is_released_when_the_store_is_there_again() -> None:
+def test_prefetched_tasks_are_released_when_store_recovers() -> None:
     world = World(FakeClock(sleeping_advances=False))
     store = AilingStore(world)
     first, *others = world.queue().submit_many([("job", number) for number in range(5)])
@@ -243,7 +243,7 @@ def test_a_batch_that_was_deleted_under_its_worker_is_let_go_of(
     assert not run._context.batches.get(claim.task.batch_id)
 
 
-def test_a_batch_that_cannot_be_written_costs_the_tasks_of_others_no_lease(
+def test_unwritable_batch_does_not_cost_other_tasks_their_lease(
     world: World, store: AilingStore
 ) -> None:
     queue = world.queue()
@@ -278,7 +278,7 @@ def test_a_batch_that_cannot_be_written_costs_the_tasks_of_others_no_lease(
 
 
 @pytest.mark.parametrize("refused", ["first", "second"])
-def test_a_batch_that_cannot_be_read_keeps_no_request_from_the_tasks_of_others(
+def test_unreadable_batch_does_not_block_cancellation_of_other_tasks(
     world: World, store: AilingStore, refused: str
 ) -> None:
     queue = world.queue()
@@ -384,9 +384,7 @@ def test_after_a_heartbeat_that_took_long_the_next_comes_in_time_for_the_lease(
     assert beats.was_lapsed == [False] * 4
 
 
-def test_while_heartbeats_fail_what_is_due_is_not_read_again_and_again(
-    world: World, store: AilingStore
-) -> None:
+def test_due_tasks_are_not_reread_while_heartbeats_fail(world: World, store: AilingStore) -> None:
     run, _ = claim_all(worker_on(world, store))
     world.clock.advance(seconds=31)  # less than half of the lease is left: it allows no claims
     tasks = [world.queue(seed=seed).submit("job", seed) for seed in (7, 8, 9)]
@@ -403,7 +401,7 @@ def test_while_heartbeats_fail_what_is_due_is_not_read_again_and_again(
     assert {world.statuses()[task.id] for task in tasks} == {TaskStatus.RUNNING}
 
 
-def test_a_stop_while_each_call_takes_long_and_fails_does_not_take_long_for_each_batch(
+def test_shutdown_on_slow_failing_store_does_not_wait_per_batch(
     world: World, store: AilingStore
 ) -> None:
     queue = world.queue()

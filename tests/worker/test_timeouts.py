@@ -156,7 +156,7 @@ def test_an_attempt_that_was_interrupted_is_over_though_its_handler_returns(queu
     assert (found.status, found.output) == (TaskStatus.FAILED, None)
 
 
-def test_what_a_task_was_submitted_with_wins_over_its_handlers_timeout(queue: Queue) -> None:
+def test_submit_timeout_overrides_handler_timeout(queue: Queue) -> None:
     worker = Worker(queue, threads=1, check=False)
 
     @worker.task("job", timeout_seconds=60)
@@ -334,7 +334,7 @@ def waiting_worker(queue: Queue, gate: threading.Event, **settings: Any) -> Work
     return worker
 
 
-def test_what_still_runs_when_the_grace_period_ends_is_released_at_once(queue: Queue) -> None:
+def test_running_tasks_are_released_when_grace_period_ends(queue: Queue) -> None:
     gate = threading.Event()
     worker = waiting_worker(queue, gate, grace=timedelta(seconds=0.1))
     task = queue.submit("job", "mine")
@@ -382,7 +382,7 @@ def test_an_idle_worker_without_a_grace_period_stops_without_a_warning(
     assert caplog.messages == []
 
 
-def test_a_stop_before_the_start_is_kept(queue: Queue) -> None:
+def test_stop_before_run_makes_that_run_return_immediately(queue: Queue) -> None:
     worker = Worker(queue, check=False)
     worker.task("job")(lambda input: input)
     task = queue.submit("job", 1)
@@ -395,7 +395,7 @@ def test_a_stop_before_the_start_is_kept(queue: Queue) -> None:
     assert queue.get(task.id).status is TaskStatus.COMPLETED
 
 
-def test_hooks_are_called_at_the_turning_points(queue: Queue) -> None:
+def test_lifecycle_hooks_are_called(queue: Queue) -> None:
     told: list[str] = []
     worker = Worker(queue, check=False)
     worker.on_startup(lambda: told.append("startup"))
@@ -456,7 +456,7 @@ def test_an_output_that_is_not_json_reaches_the_error_hook(queue: Queue, output:
     assert told[0].startswith("output is ")
 
 
-def test_what_was_opened_at_the_start_is_closed_though_the_start_fails() -> None:
+def test_shutdown_hooks_run_even_if_startup_fails() -> None:
     store = FaultyStore(MemoryStore())
     worker = Worker(Queue(store), check=False)
     worker.task("job")(lambda input: input)
@@ -509,7 +509,7 @@ def test_a_timeout_of_many_thousand_years_keeps_no_other_from_being_watched(queu
         assert queue.wait(patient.id, timeout=20).status is TaskStatus.COMPLETED
 
 
-def test_threads_that_come_back_late_do_not_end_a_worker_in_time(
+def test_replaced_threads_that_return_do_not_count_toward_stuck_limit(
     queue: Queue, start_timeout: Callable[[], None]
 ) -> None:
     begun = [threading.Event() for _ in range(5)]

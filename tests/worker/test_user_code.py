@@ -9,7 +9,7 @@ from buquet.store import MemoryStore
 from buquet.testing import FaultyStore
 
 
-def test_no_task_or_hook_sees_what_another_has_set_in_its_context():
+def test_context_variables_do_not_leak_between_tasks_and_hooks():
     worker, user, seen = Worker(connect("memory:"), threads=1), ContextVar("user"), []
 
     def look_and_set(_):
@@ -25,7 +25,7 @@ def test_no_task_or_hook_sees_what_another_has_set_in_its_context():
     assert seen == [None] * 9
 
 
-def test_what_they_print_is_in_the_file_when_they_have_ended(tmp_path):
+def test_printed_output_is_flushed_after_tasks_and_hooks(tmp_path):
     worker, log, seen = Worker(connect("memory:"), threads=1), tmp_path / "log", []
     worker.on_startup(lambda: print("started", end=" "))  # noqa: T201
     worker.on_startup(lambda: seen.append(log.read_text()))

@@ -113,7 +113,7 @@ def test_a_permanent_error_fails_the_task_whatever_retries_are_left(world: World
     ],
     ids=repr,
 )
-def test_a_reschedule_that_makes_no_sense_fails_the_task_and_says_why(
+def test_invalid_reschedule_fails_the_task_with_a_reason(
     world: World, signal_: RescheduleError
 ) -> None:
     task = world.queue().submit("job", 1, ttl_seconds=60)
@@ -163,7 +163,7 @@ def test_a_handler_gets_a_copy_of_the_input(world: World) -> None:
 
 
 @pytest.mark.parametrize("hook", ["on_start", "on_error", "on_retry", "middleware"])
-def test_what_a_hook_changes_in_a_task_reaches_no_later_attempt(hook: str) -> None:
+def test_hook_mutation_of_task_does_not_reach_later_attempts(hook: str) -> None:
     queue, again = Queue(MemoryStore()), threading.Event()
     worker = Worker(queue, threads=2, check=False)
     seen: list[Any] = []
@@ -196,7 +196,7 @@ def test_what_a_hook_changes_in_a_task_reaches_no_later_attempt(hook: str) -> No
     assert (found.input, found.headers) == (given, {"trace": "1"})
 
 
-def test_an_error_with_text_that_cannot_be_written_down_is_written_down_all_the_same(
+def test_error_with_surrogates_or_broken_str_is_still_stored(
     world: World,
 ) -> None:
     class Broken(Exception):
@@ -310,7 +310,7 @@ def test_a_worker_without_handlers_says_what_to_do() -> None:
     [lambda: None, lambda a, b, c: None, lambda *, input: None],
     ids=["none", "three", "keyword"],
 )
-def test_a_function_that_takes_something_else_is_no_handler(function: Any) -> None:
+def test_handler_with_wrong_signature_is_rejected(function: Any) -> None:
     with pytest.raises(ConfigurationError, match=r"\(input, context\)"):
         Worker(Queue(MemoryStore())).task("job")(function)
 
@@ -459,7 +459,7 @@ def test_a_submit_in_the_same_process_wakes_the_worker_at_once() -> None:
     assert found.status is TaskStatus.COMPLETED
 
 
-def test_each_thread_that_becomes_free_soon_gets_a_task_that_waits_in_a_batch_in_hand() -> None:
+def test_freed_thread_promptly_gets_next_task_from_held_batch() -> None:
     world = World()
     rarely = timedelta(hours=1)
     worker = Worker(
@@ -753,7 +753,7 @@ def test_a_store_that_is_unavailable_for_a_while_costs_no_result(world: World) -
     assert world.queue().get(task.id).attempt == 1
 
 
-def test_a_handler_that_puts_its_task_off_again_and_again_leaves_others_their_turn(
+def test_repeatedly_rescheduled_task_does_not_starve_others(
     world: World,
 ) -> None:
     world.queue().submit("again")

@@ -12,7 +12,7 @@ def backup(tmp_path):
     return f"sqlite:///{tmp_path / 'backup.db'}"
 
 
-def test_it_copies_and_says_how_much(cli, queue, url, backup):
+def test_copy_reports_how_much_it_copied(cli, queue, url, backup):
     task = queue.submit("email")
 
     first, second = cli("copy", url, backup), cli("copy", url, backup, "--json")
@@ -37,7 +37,7 @@ def test_a_conflict_is_named_and_fails_the_command(cli, queue, url, backup):
 
 
 @pytest.mark.parametrize("exists", [False, True])
-def test_a_source_without_a_queue_is_no_backup(cli, url, backup, tmp_path, exists):
+def test_copy_fails_if_source_has_no_queue(cli, url, backup, tmp_path, exists):
     if exists:
         (tmp_path / "queue.db").touch()
 
@@ -48,7 +48,7 @@ def test_a_source_without_a_queue_is_no_backup(cli, url, backup, tmp_path, exist
     assert not (tmp_path / "backup.db").exists()
 
 
-def test_it_tells_of_live_workers_on_either_side(cli, queue, url, backup):
+def test_copy_reports_live_workers_on_source_or_target(cli, queue, url, backup):
     write_heartbeat(queue)
 
     assert "The source is in use" in cli("copy", url, backup).stderr

@@ -42,7 +42,7 @@ def test_it_prints_a_link_that_opens_the_dashboard_until_it_is_interrupted(
         assert running.wait(30) == 0
 
 
-def test_a_file_that_is_not_there_and_a_port_that_is_taken_are_named(
+def test_missing_file_and_port_in_use_are_reported(
     cli: Callable[..., Any],
 ) -> None:
     with create_server(("127.0.0.1", 0)) as other:

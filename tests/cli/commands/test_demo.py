@@ -28,7 +28,7 @@ def short(monkeypatch: pytest.MonkeyPatch) -> list[Scene]:
 
 
 @pytest.mark.long
-def test_the_whole_demo_ends_as_it_says_within_80_columns_and_logs_nothing(
+def test_demo_shows_every_scene_within_80_columns_and_logs_nothing(
     environment: dict[str, str], caplog: pytest.LogCaptureFixture
 ) -> None:
     environment["PATH"] = "/bin"  # as after `make demo`: the command is in .venv only

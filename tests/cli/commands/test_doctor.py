@@ -37,7 +37,7 @@ def levels(result: Any) -> dict[str, str]:
     return {check: level for level, check, _ in rows}
 
 
-def test_a_sound_queue_passes_and_is_left_as_it_was(cli: Cli, queue: Queue) -> None:
+def test_healthy_queue_passes_and_is_unchanged(cli: Cli, queue: Queue) -> None:
     queue.submit("email")
     write_heartbeat(queue, version=VERSION)
     before = list(walk(queue.store, ""))
@@ -75,7 +75,9 @@ def test_the_advice_for_tasks_without_an_entry_restores_it(cli, queue):
     assert queue.stats().unfinished["email"].ready == 1
 
 
-def test_what_keeps_tasks_waiting_is_warned_of(cli: Cli, queue: Queue, url: str) -> None:
+def test_warns_about_missing_workers_waiting_tasks_and_pauses(
+    cli: Cli, queue: Queue, url: str
+) -> None:
     with connect(url, clock=FakeClock(queue.now() - timedelta(hours=1))) as earlier:
         earlier.submit("fax")
         earlier.submit("mail", delay=1)
@@ -138,7 +140,7 @@ def test_a_file_that_is_not_there_fails_and_is_not_made(cli: Cli, tmp_path: Path
     assert not path.exists()
 
 
-def test_a_bucket_is_checked_right_by_right_and_left_as_it_was(
+def test_checks_each_bucket_permission_and_leaves_no_objects(
     process: Cli, seaweed: S3Server
 ) -> None:
     url = seaweed.url()
@@ -165,7 +167,7 @@ def test_a_store_that_can_not_be_pruned_is_warned_of() -> None:
     assert list(walk(store, "")) == []
 
 
-def test_a_store_on_which_two_writers_win_fails(monkeypatch) -> None:
+def test_fails_if_two_conflicting_writes_both_succeed(monkeypatch) -> None:
     monkeypatch.setattr("buquet.store.check.RACE_SECONDS", 60)
     queue = Queue(WritesAfterItsTest("if_match"))
 
@@ -208,7 +210,7 @@ TAG = "<Tag><Key>kind</Key><Value>log</Value></Tag>"
         (f"<Prefix>other/</Prefix>{VERSIONS}", "versions", "warn"),
     ],
 )
-def test_a_lifecycle_rule_counts_for_what_it_does_to_this_queue(rule, check, level):
+def test_lifecycle_rule_is_rated_by_its_effect_on_this_queue(rule, check, level):
     enabled = "<Status>Enabled</Status>"
     versioning = f"<VersioningConfiguration>{enabled}</VersioningConfiguration>"
     rules = f"<LifecycleConfiguration><Rule>{enabled}{rule}</Rule></LifecycleConfiguration>"
@@ -279,7 +281,7 @@ ONLY_LARGE = "<Filter><ObjectSizeGreaterThan>1000</ObjectSizeGreaterThan></Filte
         ([on("reports/", move("DEEP_ARCHIVE") + DAYS)], "lifecycle", "ok"),
     ],
 )
-def test_what_lifecycle_rules_lack_or_harm_is_named(rules, check, words):
+def test_missing_or_harmful_lifecycle_rules_are_reported(rules, check, words):
     assert re.fullmatch(f"{words}.*", said(findings(rules), check))
 
 
@@ -289,7 +291,7 @@ def test_a_bucket_with_suspended_versioning_still_collects_delete_markers():
     assert re.fullmatch("warn .*delete markers.*", said(found, "versions"))
 
 
-def test_rules_that_this_user_may_not_read_are_not_taken_for_missing():
+def test_unreadable_lifecycle_rules_are_not_reported_as_missing():
     found = findings(error(403, "AccessDenied"))
 
     assert re.fullmatch("warn .*could not be read.*", said(found, "versions"))
@@ -362,7 +364,7 @@ def test_the_size_of_a_file_includes_its_write_ahead_log(queue):
     assert f"is {decimal(size)}, including" in str(next(iter(examine_store(queue.store))))
 
 
-def test_a_chosen_queue_without_a_worker_is_warned_of_as_by_stats(cli, queue):
+def test_warns_if_no_worker_serves_the_queue_chosen_by_a_call(cli, queue):
     tasks = Registry()
     notify = tasks.task("email", other_queues=["bulk"])(lambda: None)
     tasks.bind(queue)
@@ -397,7 +399,7 @@ def test_hung_threads_are_named_and_more_workers_are_not_advised(cli, queue, url
 
 
 @pytest.mark.parametrize("excuse", ["brief", "paused", "all paused", "not due", "other type"])
-def test_taken_threads_are_no_warning_unless_a_task_could_use_one(cli, queue, excuse):
+def test_busy_threads_warn_only_if_a_task_is_waiting_for_one(cli, queue, excuse):
     queue.submit("fax" if excuse == "other type" else "email", delay=99 * (excuse == "not due"))
     if excuse.endswith("paused"):
         queue.pause("email" if excuse == "paused" else None)
@@ -444,7 +446,9 @@ def test_a_type_is_named_if_many_of_its_last_attempts_have_failed(
 @pytest.mark.parametrize(
     ("reporting", "age", "level"), [(8, 5, "ok"), (7, 5, "warn"), (8, 90, "warn")]
 )
-def test_long_tasks_that_report_progress_are_not_taken_to_hang(cli, queue, reporting, age, level):
+def test_long_tasks_that_report_progress_are_not_reported_as_hung(
+    cli, queue, reporting, age, level
+):
     queue.submit("email")
     report = Progress(0.5, "", queue.now() - timedelta(seconds=age))
     stall(

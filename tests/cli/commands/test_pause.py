@@ -13,7 +13,7 @@ from tests.cli.terminal import on_terminal, without_colours
     ("arguments", "names"),
     [(["mail"], ["mail"]), ([], ["*"]), (["--queue-name", "a,b"], ["queue a", "queue b"])],
 )
-def test_the_command_stores_the_end_and_prints_it(cli, queue, arguments, names):
+def test_pause_stores_and_prints_its_end_time(cli, queue, arguments, names):
     result = cli("pause", *arguments, "--duration", "1h30m", "--json")
 
     paused = queue.paused()
@@ -56,7 +56,7 @@ def test_each_view_says_when_a_pause_ends(cli, queue, url, environment, tmp_path
     assert texts.absolute(queue.paused()["mail"].until).removesuffix("Z") in without_colours(shown)
 
 
-def test_a_pause_that_outlasts_that_of_everything_is_named_too(cli, queue):
+def test_type_pause_that_outlasts_global_pause_is_also_shown(cli, queue):
     queue.pause(duration=60)
     queue.pause("mail")
 
@@ -66,5 +66,5 @@ def test_a_pause_that_outlasts_that_of_everything_is_named_too(cli, queue):
     assert "Workers skip these tasks until their pause ends, or you run `buquet resume`." in notice
 
 
-def test_a_pause_that_is_over_at_once_is_not_called_endless(cli):
+def test_very_short_pause_is_not_reported_as_indefinite(cli):
     assert "without an end" not in cli("pause", "mail", "--duration", "0.000001").stderr

@@ -19,7 +19,7 @@ def test_prune_says_what_it_deleted(cli: Cli, queue: Queue) -> None:
     )
 
 
-def test_prune_takes_no_time_below_a_day(cli: Cli) -> None:
+def test_prune_rejects_age_under_one_day(cli: Cli) -> None:
     refused = cli("prune", "--older-than", "1h")
 
     assert refused.exit_code == 2

@@ -259,7 +259,7 @@ def test_a_wrong_arg_is_refused(cli: Callable[..., Any], arguments: list[str], w
         *("--arg=tags=['a', None]", "--type=index", "--type=tasks.ind*"),
     ],
 )
-def test_the_spelling_to_try_finds_the_task(cli, queue, typed):
+def test_suggested_filter_finds_the_task(cli, queue, typed):
     input = {"order": "1234", "price": "12.50", "flag": True, "size": 7}
     task = queue.submit("sync.tasks.index", input | {"tags": ["a", None]})
 
@@ -269,7 +269,7 @@ def test_the_spelling_to_try_finds_the_task(cli, queue, typed):
         assert (found.stdout.split(), found.stderr) == ([task.id], "")
 
 
-def test_a_live_worker_knows_the_spelling_of_a_type(cli, queue):
+def test_type_suggestion_uses_types_of_live_workers(cli, queue):
     write_heartbeat(queue, task_types=("sync.index",), queue_by_type={"sync.index": "default"})
 
     assert cli("list", "--type=index").stderr.endswith("try: --type sync.index\n")

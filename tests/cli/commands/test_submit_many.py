@@ -91,7 +91,7 @@ def test_a_key_with_another_input_is_refused_and_the_stored_task_is_named(
     assert "The key 'k' belongs to task" in result.stderr
 
 
-def test_lines_from_a_pipe_are_submitted_in_portions(
+def test_piped_lines_are_submitted_in_chunks(
     environment: dict[str, str], queue: Queue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     reader, writer = os.pipe()

@@ -35,7 +35,7 @@ def test_each_change_is_a_line(cli: Cli, queue: Queue) -> None:
     ]
 
 
-def test_filters_hold_for_changes(cli: Cli, queue: Queue) -> None:
+def test_filters_apply_to_changes(cli: Cli, queue: Queue) -> None:
     for name in ("shop.mail", "shop.pay", "other"):
         queue.cancel(queue.submit(name).id)
     asked = ("--since", "1h", "-s", "cancelled", "-t", "shop.*", "--limit", "2", "--json")
@@ -70,7 +70,7 @@ def test_changes_appear_while_it_runs_and_a_signal_ends_it(
 
 
 @pytest.mark.long
-def test_no_minute_has_more_requests_than_its_share(
+def test_tail_stays_within_its_request_budget_per_minute(
     moto: S3Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(live, "REQUESTS_PER_MINUTE", share := 10)

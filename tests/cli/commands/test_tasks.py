@@ -107,7 +107,7 @@ def test_text_in_another_encoding_is_called_that(cli: Cli, command: list[str]) -
         ([], "--type"),
     ],
 )
-def test_submit_refuses_what_makes_no_sense_and_stores_nothing(
+def test_submit_rejects_invalid_arguments_and_stores_nothing(
     cli: Cli, queue: Queue, args: list[str], told: str
 ) -> None:
     result = cli("submit", *args)
@@ -119,7 +119,7 @@ def test_submit_refuses_what_makes_no_sense_and_stores_nothing(
     assert list(queue.list()) == []
 
 
-def test_status_tells_the_deadline_both_ways(cli: Cli, queue: Queue) -> None:
+def test_status_shows_deadline_as_absolute_and_relative_time(cli: Cli, queue: Queue) -> None:
     deadline = queue.now() + timedelta(hours=2, minutes=30, seconds=20)
     task = queue.submit("send_reminder", {"user_id": 1}, expires_at=deadline)
 
@@ -152,7 +152,7 @@ def test_history_shows_each_version(cli: Cli, queue: Queue) -> None:
     assert second.startswith("Version 2: expired (expired_at: 20")
 
 
-def test_history_says_what_it_has_not_kept(cli: Cli, queue: Queue) -> None:
+def test_history_reports_omitted_entries(cli: Cli, queue: Queue) -> None:
     task = queue.submit("a")
     for _ in range(30):
         queue.cancel(task.id)
@@ -165,7 +165,7 @@ def test_history_says_what_it_has_not_kept(cli: Cli, queue: Queue) -> None:
     assert lines[-1].startswith("Version 61: ")
 
 
-def test_list_shows_what_is_asked_for(cli: Cli, queue: Queue) -> None:
+def test_list_applies_filters(cli: Cli, queue: Queue) -> None:
     expired, _ = queue.submit("fax"), queue.submit("fax")
     queue.mark_expired(expired.id)
     queue.cancel(queue.submit("letter").id)
@@ -177,7 +177,7 @@ def test_list_shows_what_is_asked_for(cli: Cli, queue: Queue) -> None:
     assert [row[:3] for row in rows] == [[expired.id, "expired", "fax"]]
 
 
-def test_list_never_shows_payloads_or_what_may_quote_them(cli: Cli, queue: Queue) -> None:
+def test_list_never_shows_payloads_or_error_messages(cli: Cli, queue: Queue) -> None:
     worker = Worker(queue)
 
     @worker.task("login")
@@ -191,7 +191,7 @@ def test_list_never_shows_payloads_or_what_may_quote_them(cli: Cli, queue: Queue
     assert "s3cr3t" not in cli("list").output + cli("list", "--json").output
 
 
-def test_list_says_when_there_is_more_than_the_usual_number(cli: Cli, queue: Queue) -> None:
+def test_list_says_when_default_limit_truncates_results(cli: Cli, queue: Queue) -> None:
     queue.submit_many([("a", n) for n in range(120)])
 
     first = cli("list")
@@ -301,9 +301,7 @@ def test_cancel_by_type_cancels_all_of_it_and_tells_how_many(cli: Cli, queue: Qu
     assert statuses == [TaskStatus.CANCELLED, TaskStatus.CANCELLED, TaskStatus.PENDING]
 
 
-def test_a_dry_run_of_cancel_tells_what_would_be_and_changes_nothing(
-    cli: Cli, queue: Queue
-) -> None:
+def test_cancel_dry_run_previews_and_changes_nothing(cli: Cli, queue: Queue) -> None:
     task = queue.submit("a")
 
     told = cli("cancel", "-t", "a", "--dry-run").stdout
@@ -431,7 +429,7 @@ def test_an_expired_task_is_referred_to_resubmit(cli: Cli, queue: Queue) -> None
 # --- what a list and a status show
 
 
-def test_several_statuses_with_a_comma_are_refused_with_the_right_way(cli: Cli) -> None:
+def test_comma_separated_statuses_are_rejected_with_a_hint(cli: Cli) -> None:
     told = cli("list", "--status", "failed,expired").stderr
 
     assert "'failed,expired' is more than one status. Repeat the option for each." in told
@@ -511,7 +509,7 @@ def test_resume_says_what_was_not_paused(cli: Cli, queue: Queue) -> None:
     assert json.loads(cli("resume", "--json").stdout) == {"resumed": None}
 
 
-def test_pausing_a_type_that_nobody_knows_asks_for_its_name(cli: Cli, queue: Queue) -> None:
+def test_pausing_unknown_type_suggests_checking_the_spelling(cli: Cli, queue: Queue) -> None:
     queue.submit("email")
 
     assert "Check the spelling." not in cli("pause", "email").stderr

@@ -20,7 +20,7 @@ from tests.support.workers import claim_task, write_heartbeat
 Cli = Callable[..., Any]
 
 
-def test_the_screen_shows_what_waits_and_what_runs(queue: Queue) -> None:
+def test_top_shows_waiting_and_running_tasks(queue: Queue) -> None:
     waits, runs = queue.submit("mail"), queue.submit("pay")
     claim_task(queue, runs.id)
     write_heartbeat(queue, running=(runs.id,))
@@ -47,7 +47,7 @@ def test_it_shows_how_many_tasks_have_ended_in_the_last_minutes(queue: Queue) ->
 
 
 @pytest.mark.long
-def test_q_ends_it_and_gives_the_terminal_back(environment: dict[str, str], queue: Queue) -> None:
+def test_q_quits_and_restores_the_terminal(environment: dict[str, str], queue: Queue) -> None:
     queue.submit("mail")
     main, side = pty.openpty()
     env = environment | {"TERM": "xterm-256color", "LINES": "24"}

@@ -39,9 +39,7 @@ def test_the_exit_code_of_wait_says_if_one_has_not_completed(cli: Cli, done: lis
     assert "no such customer" in failed["last_error"]
 
 
-def test_wait_shows_what_has_not_ended_when_time_is_up(
-    cli: Cli, queue: Queue, done: list[str]
-) -> None:
+def test_wait_shows_unfinished_tasks_on_timeout(cli: Cli, queue: Queue, done: list[str]) -> None:
     pending = queue.submit("sum").id
 
     result = cli("wait", pending, done[0], "--timeout", "0")

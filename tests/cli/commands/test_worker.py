@@ -62,9 +62,7 @@ def test_each_of_several_processes_gets_the_options_and_its_own_health_file(tmp_
     )
 
 
-def test_a_relative_health_file_stays_where_it_is_when_the_application_moves(
-    command: Cli, tmp_path: Path
-) -> None:
+def test_relative_health_file_path_survives_chdir(command: Cli, tmp_path: Path) -> None:
     (tmp_path / "elsewhere").mkdir()
     (tmp_path / "moving.py").write_text(f"{WORKER_MODULE}\nimport os; os.chdir('elsewhere')")
 
@@ -212,7 +210,7 @@ def test_a_wrong_option_is_reported_in_one_line(
 
 
 @pytest.mark.parametrize("typed", ["jobs.py", "./jobs.py:worker"])
-def test_a_file_in_place_of_a_module_is_answered_with_the_module(
+def test_file_path_in_place_of_module_suggests_the_module_name(
     command: Cli, worker_module: str, typed: str
 ) -> None:
     assert f"as in {worker_module}." in command("worker", typed).stderr
@@ -226,7 +224,7 @@ def test_a_worker_whose_threads_are_stuck_has_its_own_exit_code() -> None:
 @pytest.mark.parametrize(
     "number", [signal.SIGTERM, pytest.param(signal.SIGINT, marks=pytest.mark.long)]
 )
-def test_a_worker_that_is_stopped_during_its_import_ends_in_order(
+def test_worker_stopped_during_import_exits_cleanly(
     environment: dict[str, str], tmp_path: Path, number: signal.Signals
 ) -> None:
     (tmp_path / "slow.py").write_text(

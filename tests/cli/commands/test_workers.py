@@ -27,7 +27,7 @@ def test_workers_are_lines_in_a_pipe(cli: Cli, queue: Queue) -> None:
     ]
 
 
-def test_workers_in_json_have_all_that_is_known(cli: Cli, queue: Queue) -> None:
+def test_json_output_has_all_worker_fields(cli: Cli, queue: Queue) -> None:
     progress = {RUNNING_TASK_ID: Progress(0.4, "rows", queue.now())}
     write_heartbeat(queue, progress=progress, counters={"completed": 3})
 
@@ -56,7 +56,7 @@ def test_workers_are_a_table_with_their_tasks_on_a_terminal(
     assert max(len(line) for line in shown) <= 80
 
 
-def test_what_a_lapsed_worker_ran_is_not_shown_as_running(
+def test_tasks_of_worker_with_expired_lease_are_not_shown_as_running(
     cli: Cli, queue: Queue, environment: dict[str, str], tmp_path: Path
 ) -> None:
     progress = {RUNNING_TASK_ID: Progress(0.07, "rows 7 of 100", queue.now())}
@@ -82,14 +82,12 @@ def test_threads_that_were_lost_are_shown(
     assert max(map(len, shown.splitlines())) <= 80
 
 
-def test_no_workers_are_no_lines(cli: Cli) -> None:
+def test_no_workers_prints_no_rows(cli: Cli) -> None:
     assert cli("workers").stdout == ""
     assert json.loads(cli("workers", "--json").stdout) == []
 
 
-def test_a_progress_that_is_no_fraction_is_shown_as_the_nearest_that_is(
-    cli: Cli, queue: Queue
-) -> None:
+def test_out_of_range_progress_is_clamped(cli: Cli, queue: Queue) -> None:
     task = queue.submit("email")
     claim_task(queue, task.id)
     write_heartbeat(

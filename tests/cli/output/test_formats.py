@@ -43,7 +43,7 @@ def test_an_empty_list_is_an_empty_json_list(cli: Cli, queue: Queue) -> None:
     assert json.loads(cli("list", "--status", "failed", "--json").stdout) == []
 
 
-def test_json_is_all_that_is_on_stdout_whatever_else_there_is_to_say(
+def test_json_mode_writes_only_json_to_stdout(
     command: Cli, process: Cli, queue: Queue, worker_module: str
 ) -> None:
     task = queue.submit("good", {"name": "Zoë ✓"})
@@ -68,7 +68,7 @@ def test_json_is_all_that_is_on_stdout_whatever_else_there_is_to_say(
     assert listed.stderr != ""
 
 
-def test_json_tells_all_of_a_task(cli: Cli, queue: Queue) -> None:
+def test_json_output_has_all_task_fields(cli: Cli, queue: Queue) -> None:
     task = queue.submit("a", {"name": "Zoë"}, ttl_seconds=60)
 
     told = json.loads(cli("status", task.id, "--json").stdout)
@@ -105,7 +105,7 @@ def test_a_pipe_gets_plain_lines_with_tabs_and_whole_fields(
 
 @pytest.mark.long
 @pytest.mark.parametrize("unbuffered", ["", pytest.param("1", marks=pytest.mark.long)])
-def test_a_reader_that_leaves_early_is_no_error(
+def test_broken_pipe_is_not_an_error(
     environment: dict[str, str], queue: Queue, unbuffered: str
 ) -> None:
     queue.submit_many([("a" * 128, n) for n in range(1000)])  # a few times what a pipe holds
@@ -144,7 +144,7 @@ def test_a_reader_that_leaves_early_is_no_error(
     ],
     ids=["stdout", "stderr", "pipe", "pipe and an exit code"],
 )
-def test_a_closed_stdout_or_stderr_is_no_surprise(
+def test_closed_stdout_or_stderr_causes_no_traceback(
     environment: dict[str, str], queue: Queue, line: str, code: int, told: list[str]
 ) -> None:
     task = queue.submit("a", ttl_seconds=0)
@@ -176,7 +176,7 @@ def test_input_from_a_closed_stdin_is_refused(
 
 
 @pytest.mark.parametrize("encoding", ["ascii", "cp1252"])
-def test_a_terminal_that_lacks_characters_gets_all_rows(
+def test_terminal_with_limited_encoding_gets_all_rows(
     url: str, queue: Queue, encoding: str
 ) -> None:
     tasks = [queue.submit("a", {"text": "✓ 你好"}) for _ in range(3)]
@@ -193,7 +193,7 @@ def test_a_terminal_that_lacks_characters_gets_all_rows(
 # --- terminals
 
 
-def test_nothing_out_of_the_store_can_steer_a_terminal(cli: Cli, queue: Queue) -> None:
+def test_control_characters_in_stored_data_are_escaped(cli: Cli, queue: Queue) -> None:
     worker = Worker(queue)
 
     @worker.task("a")
@@ -211,7 +211,7 @@ def test_nothing_out_of_the_store_can_steer_a_terminal(cli: Cli, queue: Queue) -
     assert "\\x1b[31m\\n\\u202e" in cli("history", task.id).stdout
 
 
-def test_what_is_typed_can_not_steer_a_terminal_either(cli: Cli) -> None:
+def test_control_characters_in_arguments_are_escaped(cli: Cli) -> None:
     result = cli("status", BAD)
 
     assert not set(result.output) & set(BAD) - {"[", "2", "J"}
@@ -324,7 +324,7 @@ def test_a_change_without_details_is_shown_by_its_status_alone(cli: Cli, queue: 
     assert cli("history", task.id).stdout.splitlines()[-1].startswith("Version 3: completed\t")
 
 
-def test_history_on_a_terminal_tells_times_both_ways(
+def test_history_on_terminal_shows_absolute_and_relative_times(
     environment: dict[str, str], queue: Queue
 ) -> None:
     task = queue.submit("a", ttl_seconds=3600.4)
@@ -349,7 +349,7 @@ def test_history_on_a_terminal_tells_times_both_ways(
         (-86400 - 3600, "1d 1h ago"),
     ],
 )
-def test_a_time_is_shown_by_how_far_away_it_is(seconds: float, told: str) -> None:
+def test_relative_time_formatting(seconds: float, told: str) -> None:
     now = datetime(2026, 12, 24, 12, tzinfo=UTC)
 
     assert texts.relative(now + timedelta(seconds=seconds), now) == told
@@ -358,7 +358,7 @@ def test_a_time_is_shown_by_how_far_away_it_is(seconds: float, told: str) -> Non
 @pytest.mark.parametrize(
     ("seconds", "told"), [(10790, "in 3h"), (5000, "in 1h"), (59.6, "in 1m"), (-45, "45s ago")]
 )
-def test_a_time_in_short_is_the_nearest(seconds: float, told: str) -> None:
+def test_short_relative_time_is_rounded_to_nearest_unit(seconds: float, told: str) -> None:
     now = datetime(2026, 12, 24, 12, tzinfo=UTC)
 
     assert texts.relative(now + timedelta(seconds=seconds), now, units=1) == told

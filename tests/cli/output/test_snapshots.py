@@ -69,7 +69,7 @@ def names(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> dict[str, str]:
 
 
 @pytest.mark.parametrize("where", ["80", "200", "pipe", "json"])
-def test_what_commands_show(
+def test_command_output_matches_snapshot(
     cli: Cli, names: dict[str, str], monkeypatch: pytest.MonkeyPatch, where: str
 ) -> None:
     if where.isdigit():

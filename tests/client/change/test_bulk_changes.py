@@ -56,7 +56,7 @@ def test_replaying_many_tasks_takes_one_write_for_each_batch() -> None:
     assert report.errors == {}
 
 
-def test_each_of_many_that_could_not_be_changed_has_its_error() -> None:
+def test_bulk_change_reports_an_error_per_unchanged_task() -> None:
     queue = World().queue()
     good, pending = queue.submit_many([("a", 1), ("a", 2)])
     expired = queue.submit("b")
@@ -153,7 +153,7 @@ class Silent(FaultyStore):
         raise StoreUnclear("No answer.")
 
 
-def test_a_resubmit_without_an_answer_is_reported_with_the_id_of_the_new_task() -> None:
+def test_resubmit_with_lost_response_reports_the_new_task_id() -> None:
     world = World()
     (task,) = cancelled(world.queue(), 1)
 
@@ -166,7 +166,7 @@ def test_a_resubmit_without_an_answer_is_reported_with_the_id_of_the_new_task() 
 
 @pytest.mark.long
 @pytest.mark.parametrize("are_named", [False, pytest.param(True, marks=pytest.mark.long)])
-def test_resubmitting_again_after_an_outage_repeats_at_most_what_was_under_way(
+def test_resubmit_after_outage_duplicates_only_in_flight_tasks(
     are_named: bool,
 ) -> None:
     world = World()
@@ -229,7 +229,7 @@ def test_a_wrong_deadline_is_refused_before_anything_changes(options: dict[str, 
     assert queue.get(task.id).status is TaskStatus.CANCELLED
 
 
-def test_no_ids_are_no_changes() -> None:
+def test_empty_id_list_changes_nothing() -> None:
     queue = World().queue()
 
     assert queue.replay_many([]) == queue.resubmit_many([]) == queue.archive_many([])
@@ -347,7 +347,7 @@ def test_a_copy_stays_if_it_is_the_only_one(act: str) -> None:
     assert world.queue().get(copy.id).status is TaskStatus.PENDING
 
 
-def test_a_task_is_not_lost_if_the_answer_to_its_archiving_is() -> None:
+def test_resubmit_keeps_copy_if_archive_response_is_lost() -> None:
     """Nor if the outage is so long that the write can't be told from somebody else's."""
     world = World()
     (task,) = cancelled(world.queue(), 1)
@@ -377,7 +377,7 @@ def test_a_task_is_not_lost_if_the_answer_to_its_archiving_is() -> None:
     assert details == {"resubmitted_as": copy.id}
 
 
-def test_a_copy_that_a_key_leads_to_is_never_withdrawn() -> None:
+def test_racing_resubmit_never_withdraws_existing_unique_task() -> None:
     world = World()
     (task,) = cancelled(world.queue(), 1)
     others = iter([world.queue(seed=5)])

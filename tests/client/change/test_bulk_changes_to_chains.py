@@ -34,7 +34,7 @@ def run(queue):
 
 
 @pytest.mark.parametrize("action", ["replay", "resubmit"])
-def test_a_chain_named_from_its_end_runs_again(queue, ids, action):
+def test_chain_given_in_reverse_order_runs_again(queue, ids, action):
     queue.cancel(ids[0])
 
     for dry_run in (True, False):
@@ -45,7 +45,7 @@ def test_a_chain_named_from_its_end_runs_again(queue, ids, action):
 
 
 @pytest.mark.parametrize(("end", "action"), [("cancel", "replay"), ("expire", "resubmit")])
-def test_a_chain_may_span_the_portions_of_a_command(queue, url, ids, end, action, monkeypatch):
+def test_chain_may_span_chunks_of_a_bulk_command(queue, url, ids, end, action, monkeypatch):
     monkeypatch.setattr(changes, "TASKS_PER_CHUNK", 2)
     queue.change_many(end, ids[:1])
 

@@ -54,7 +54,7 @@ def writes(store: FaultyStore) -> Counter[str]:
     return Counter(call.key for call in store.calls if call.op == "put" and "tasks/" in call.key)
 
 
-def test_each_task_is_cancelled_asked_left_alone_or_not_found(world: World) -> None:
+def test_cancel_many_reports_the_outcome_of_each_task(world: World) -> None:
     queue = world.queue()
     done = queue.submit("ok", 1)
     world.worker().drain()
@@ -100,7 +100,7 @@ def test_cancelling_many_twice_is_fine_and_writes_nothing(world: World) -> None:
     assert [call.op for call in store.calls[before:]] == ["get"]
 
 
-def test_what_is_too_late_expires_and_is_not_cancelled(world: World) -> None:
+def test_task_past_deadline_expires_instead_of_being_cancelled(world: World) -> None:
     queue = world.queue()
     late = queue.submit("ok", 1, ttl_seconds=5)
     world.clock.advance(seconds=5)
@@ -109,7 +109,7 @@ def test_what_is_too_late_expires_and_is_not_cancelled(world: World) -> None:
     assert queue.get(late.id).status is TaskStatus.EXPIRED
 
 
-def test_a_single_id_is_taken_for_what_it_is(world: World) -> None:
+def test_cancel_many_accepts_a_single_id(world: World) -> None:
     task = world.queue().submit("ok", 1)
 
     assert world.queue().cancel_many(task.id).cancelled == (task.id,)
@@ -128,7 +128,7 @@ def test_a_type_is_cancelled_whether_due_scheduled_or_running_and_no_other(world
     assert queue.get(other.id).status is TaskStatus.PENDING
 
 
-def test_what_had_ended_is_no_part_of_the_report_on_a_type(world: World) -> None:
+def test_cancel_by_type_report_omits_finished_tasks(world: World) -> None:
     queue = world.queue()
     first, second = queue.submit_many([("ok", 1), ("ok", 2)])
     queue.cancel(first.id)
@@ -137,7 +137,7 @@ def test_what_had_ended_is_no_part_of_the_report_on_a_type(world: World) -> None
 
 
 @pytest.mark.long
-def test_a_type_is_found_by_the_keys_alone(world: World) -> None:
+def test_cancel_by_type_reads_no_batches_of_other_types(world: World) -> None:
     queue = world.queue()
     queue.submit_many([("email", number) for number in range(500)], batch_size=1)
     queue.submit_many([("ok", number) for number in range(200)])
@@ -152,7 +152,7 @@ def test_a_type_is_found_by_the_keys_alone(world: World) -> None:
     assert calls["put"] == 2 * 2
 
 
-def test_a_dry_run_tells_the_same_and_changes_nothing(world: World) -> None:
+def test_dry_run_gives_the_same_report_and_changes_nothing(world: World) -> None:
     queue = world.queue()
     with running(world, 3):
         before = world.batches(), world.index()
@@ -198,7 +198,7 @@ def test_an_unavailable_store_is_reported_and_the_rest_can_be_cancelled_later(
     assert len(queue.cancel_many(task.id for task in tasks).cancelled) == 5
 
 
-def test_others_who_change_the_same_batch_are_no_hindrance(world: World) -> None:
+def test_cancel_survives_concurrent_writes_to_the_batch(world: World) -> None:
     tasks = world.queue().submit_many([("ok", number) for number in range(4)])
     store = Meddler(world.store, lambda: world.queue(seed=7).mark_expired(tasks[0].id))
 
@@ -222,7 +222,7 @@ class Meddler(FaultyStore):
         return super().commit(change)
 
 
-def test_a_crash_halfway_leaves_no_task_out_of_sight() -> None:
+def test_crash_during_cancel_loses_no_index_entries() -> None:
     number = 0
     while True:
         number += 1

@@ -57,7 +57,7 @@ def test_a_task_that_repeats_for_ever_ends_with_an_error(tasks, way):
     assert tasks.task("fine")(lambda: 1).using(ttl_seconds=0).submit().status == "expired"
 
 
-def test_a_wide_workflow_with_delays_is_no_repetition(tasks):
+def test_wide_delayed_workflow_is_not_treated_as_infinite_loop(tasks):
     leaf = tasks.task("leaf", delay=HOUR)(lambda: 1)
     part = tasks.task("part", delay=HOUR)(lambda: leaf.submit().id)
     root = tasks.task("root")(
@@ -71,7 +71,7 @@ def test_a_wide_workflow_with_delays_is_no_repetition(tasks):
 
 @pytest.mark.parametrize("by", ["hook", "handler"])
 @pytest.mark.parametrize("child", ["job", "other"])
-def test_one_more_task_for_each_of_many_is_no_repetition(tasks, by, child):
+def test_one_follow_up_per_task_is_not_treated_as_infinite_loop(tasks, by, child):
     def follow_up(task):
         if task.input["is_first"]:
             tasks.queue.submit(child, {"is_first": False})

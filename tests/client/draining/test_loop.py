@@ -84,7 +84,7 @@ def test_an_urgent_task_passes_the_rest_of_a_batch(buquet_queue, by):
     assert ran == [0, 9, 1, 2]
 
 
-def test_the_wait_for_a_retry_passes_no_delayed_task(buquet_queue):
+def test_drain_runs_delayed_task_due_before_the_next_retry(buquet_queue):
     def flaky(_, context):
         if context.attempt == 1:
             raise RetryableError("busy", delay=3600)
@@ -97,7 +97,7 @@ def test_the_wait_for_a_retry_passes_no_delayed_task(buquet_queue):
     assert buquet_queue.get(brief.id).status == "completed"
 
 
-def test_eager_mode_tells_a_fixed_time_from_a_delay():
+def test_eager_mode_distinguishes_fixed_time_from_delay():
     queue, ran = connect("memory:", immediate="eager"), []
     start = queue.now()
 
@@ -309,7 +309,7 @@ def test_late_tasks_expire_in_the_order_of_their_submits(clock, size):
 
 
 @pytest.mark.parametrize("others", [0, 1])
-def test_a_delayed_dependent_is_no_retry_to_wait_for(buquet_queue, others):
+def test_drain_with_retries_does_not_wait_for_delayed_dependent(buquet_queue, others):
     later = buquet_queue.submit("job", depends_on=buquet_queue.submit("job"), delay=3600)
     buquet_queue.submit_many([("job", None)] * others)
 
@@ -318,7 +318,7 @@ def test_a_delayed_dependent_is_no_retry_to_wait_for(buquet_queue, others):
     assert (report.left, buquet_queue.get(later.id).status) == (0, "pending")
 
 
-def test_a_task_that_expires_while_it_waits_for_a_rate_is_not_left(buquet_queue):
+def test_drain_does_not_count_expired_rate_limited_task_as_left(buquet_queue):
     def flaky(_):
         raise RetryableError("busy", delay=1)
 

@@ -108,6 +108,6 @@ def test_positional_arguments_of_an_unknown_django_function_get_a_warning(
         (1234, "must be a string or a dict"),
     ],
 )
-def test_a_filter_without_sense_is_refused(given: Any, words: str) -> None:
+def test_invalid_argument_filter_is_rejected(given: Any, words: str) -> None:
     with connect("memory:") as queue, pytest.raises(InvalidOptions, match=words):
         queue.cancel_many(input=given)

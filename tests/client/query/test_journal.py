@@ -120,7 +120,7 @@ def assert_same_requests(ask):
     ],
     ids=str,
 )
-def test_the_last_fifty_take_the_same_requests_at_any_age(filters):
+def test_listing_latest_50_costs_the_same_at_any_bucket_age(filters):
     assert assert_same_requests(lambda bucket: bucket.assert_list(limit=50, **filters)) <= 200
 
 
@@ -194,7 +194,7 @@ def after_repeats(minutes):
 
 @pytest.mark.usefixtures("is_small")
 @pytest.mark.parametrize("filters", [{}, {"status": "completed"}, {"task_type": "mail"}], ids=str)
-def test_ten_times_the_past_changes_add_few_requests(filters):
+def test_ten_times_more_history_adds_few_list_requests(filters):
     young, old = after_repeats(15), after_repeats(150)
     for more in ({"limit": 50}, {"since": young.clock.now() - 5 * HOUR}):
         requests = [bucket.assert_list(**filters, **more).total() for bucket in (young, old)]
@@ -294,7 +294,7 @@ def test_tail_shows_each_kind_of_change_with_the_next_poll(bucket):
     assert sorted(follow(queue, since, acts)) == sorted(changes_since(bucket, since))
 
 
-def test_tail_makes_up_for_the_tasks_of_an_old_worker_that_comes_and_goes(bucket):
+def test_tail_includes_changes_by_short_lived_old_version_worker(bucket):
     work_for(bucket, 80)
     since = bucket.clock.now()
     acts = [lambda: None, lambda: run_as_0_6(bucket, "stops"), *[lambda: None] * 9]
@@ -457,7 +457,7 @@ def test_the_first_page_of_the_dashboard_is_full_just_after_the_upgrade(bucket):
     assert "Only part of this queue was searched" not in page.text
 
 
-def test_a_full_sweep_moves_the_start_only_if_records_are_missing(bucket):
+def test_full_sweep_moves_journal_start_only_if_records_are_missing(bucket):
     work_for(bucket, 5)
     since, start = bucket.clock.now(), journal.read_start(bucket.store)
     work_for(bucket, 5)
@@ -685,7 +685,7 @@ def test_the_journal_holds_no_input_or_header(bucket):
     assert "secret" not in str(stored)
 
 
-def test_a_failed_record_fails_no_task_keeps_its_entry_and_no_forgotten_input(bucket, monkeypatch):
+def test_failed_journal_write_keeps_entry_but_not_forgotten_input(bucket, monkeypatch):
     def refuse_records(key, *rest, **options):
         if key.startswith(journal.JOURNAL):
             raise StoreUnavailable("The store is down.")

@@ -32,7 +32,7 @@ def test_a_worker_reports_the_queues_that_it_does_not_serve_too(world, queue):
     assert seen == ["django:mail", "send"]
 
 
-def test_the_process_that_started_last_decides(world, queue):
+def test_newest_live_process_decides_the_queue_of_a_type(world, queue):
     old = Registry()
     old.task("send", queue_name="old")(lambda: None)
     old.bind(queue)
@@ -100,7 +100,7 @@ def test_stats_count_one_queue_with_its_workers_and_pauses(queue):
     }
 
 
-def test_a_sweep_blames_the_pause_and_prune_deletes_only_one_queue(world, queue):
+def test_expiry_reason_is_queue_pause_and_prune_filters_by_queue(world, queue):
     write_heartbeat(
         queue,
         queue_by_type=QUEUES,

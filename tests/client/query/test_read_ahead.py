@@ -73,7 +73,7 @@ def test_a_long_search_takes_under_a_fifth_of_the_round_trips(
 
 
 @pytest.mark.parametrize("status", KINDS)
-def test_a_budget_of_requests_reaches_as_far_as_without_threads(
+def test_request_budget_finds_same_tasks_with_parallel_reads(
     large: LargeQueue, monkeypatch: pytest.MonkeyPatch, status: str
 ) -> None:
     def search() -> list[str]:
@@ -90,7 +90,7 @@ def test_a_budget_of_requests_reaches_as_far_as_without_threads(
     assert parallel == search()
 
 
-def test_a_list_that_is_put_aside_makes_no_requests(large: LargeQueue) -> None:
+def test_suspended_list_iterator_makes_no_requests(large: LargeQueue) -> None:
     store = FaultyStore(large.in_memory())
     tasks = Queue(store).list("completed")
     list(islice(tasks, 300))
@@ -104,7 +104,7 @@ def test_a_list_that_is_put_aside_makes_no_requests(large: LargeQueue) -> None:
     assert len(list(tasks)) == 100
 
 
-def test_an_outage_in_a_round_reaches_the_reader(large: LargeQueue) -> None:
+def test_outage_during_parallel_reads_is_raised_to_caller(large: LargeQueue) -> None:
     store = FaultyStore(large.in_memory())
     for number in range(200, 220):
         store.fail_before(number, StoreUnavailable("The store is away."))

@@ -114,7 +114,7 @@ INSTALLED = "/venv/lib/python3.12/site-packages"
         [f"{INSTALLED}/{name}.py" for name in ("shop/tasks", "shop/own", "django/query")],
     ],
 )
-def test_the_place_is_the_innermost_line_of_the_application(paths: list[str]) -> None:
+def test_failure_location_is_innermost_application_frame(paths: list[str]) -> None:
     cause = '  File "/app/cause.py", line 1, in f\nKeyError\n\nDuring handling:\n\n'
     frames = "".join(f'  File "{path}", line 7, in f\n    f()\n' for path in paths)
     task = evolve(FAILED, last_error="Oops (query.py:7)", last_traceback=f"{cause}{frames}Oops")

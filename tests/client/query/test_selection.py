@@ -79,14 +79,14 @@ def test_failures_that_are_newer_than_asked_for_are_not_read(world: World) -> No
         ({"typ": "a"}, TypeError, "Unknown filter 'typ'"),
     ],
 )
-def test_a_filter_that_makes_no_sense_is_refused(
+def test_invalid_filter_is_rejected(
     world: World, filters: Any, error: type[Exception], says: str
 ) -> None:
     with pytest.raises(error, match=says):
         list(world.queue().list(**filters))
 
 
-def test_all_tasks_that_fit_are_replayed_with_a_write_for_each_batch(world: World) -> None:
+def test_replay_by_filter_takes_one_write_per_batch(world: World) -> None:
     queue = world.queue()
 
     dry = queue.replay_many(status="failed", error="old", dry_run=True)
@@ -100,7 +100,7 @@ def test_all_tasks_that_fit_are_replayed_with_a_write_for_each_batch(world: Worl
     assert len(found(queue, status="failed")) == 1
 
 
-def test_resubmitting_what_fits_can_be_repeated_without_doubles(world: World) -> None:
+def test_repeated_resubmit_by_filter_creates_no_duplicates(world: World) -> None:
     queue = world.queue()
 
     first = queue.resubmit_many(status="expired", priority=3)
@@ -111,7 +111,7 @@ def test_resubmitting_what_fits_can_be_repeated_without_doubles(world: World) ->
     assert found(queue, status="archived") == {("other", "late")}
 
 
-def test_what_fits_is_cancelled_or_archived(world: World) -> None:
+def test_cancel_and_archive_by_filter(world: World) -> None:
     queue = world.queue()
 
     assert len(queue.cancel_many(task_type="other", dry_run=True).cancelled) == 1
@@ -120,7 +120,7 @@ def test_what_fits_is_cancelled_or_archived(world: World) -> None:
     assert len(queue.archive_many(since=datetime(2000, 1, 1)).changed) == 4  # noqa: DTZ001 -- local
 
 
-def test_a_repair_needs_either_ids_or_filters(world: World) -> None:
+def test_bulk_change_requires_either_ids_or_filters(world: World) -> None:
     queue = world.queue()
     acts: list[Any] = [
         queue.replay_many,

@@ -54,7 +54,7 @@ def ids_of(queue: Queue, **filters: Any) -> list[str]:
 
 
 @pytest.mark.long
-def test_a_new_failure_is_first_although_older_ones_have_keys_that_ran_since(file: Queue) -> None:
+def test_newest_failure_is_first_even_if_older_unique_keys_ran_since(file: Queue) -> None:
     failed = [run(file, "sync", "fail", unique=str(key)) for key in range(120)]
     failed.append(run(file, "sync", "fail"))
     for key in range(120):

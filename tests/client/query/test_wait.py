@@ -56,7 +56,7 @@ def world() -> World:
     return World(FakeClock(sleeping_advances=False))
 
 
-def test_what_has_ended_is_not_waited_for(world: World) -> None:
+def test_wait_returns_immediately_for_finished_task(world: World) -> None:
     queue = world.queue()
     done, other = queue.submit_many([("ok", 1), ("ok", 2)])
     world.worker(queue).drain()
@@ -66,7 +66,7 @@ def test_what_has_ended_is_not_waited_for(world: World) -> None:
     assert queue.wait([]) == ()
 
 
-def test_a_task_that_has_not_begun_is_asked_for_with_one_get_a_time(world: World) -> None:
+def test_wait_polls_unstarted_task_with_one_get_each_time(world: World) -> None:
     store = FaultyStore(world.store)
     queue = world.queue(store)
     task = queue.submit("ok", 1)
@@ -91,7 +91,7 @@ def test_a_change_through_the_same_queue_ends_the_wait_at_once(world: World) -> 
     assert found[0].status is TaskStatus.CANCELLED
 
 
-def test_a_change_by_another_process_is_seen_at_the_next_look(world: World) -> None:
+def test_change_by_another_process_is_seen_at_next_poll(world: World) -> None:
     queue = world.queue()
     task = queue.submit("ok", 1)
 
@@ -118,9 +118,7 @@ def test_many_are_waited_for_until_the_last_has_ended(world: World) -> None:
 
 
 @pytest.mark.parametrize("timeout", [30, timedelta(seconds=30), 30.0])
-def test_when_time_is_up_the_error_says_what_has_not_ended(
-    world: World, timeout: float | timedelta
-) -> None:
+def test_timeout_error_lists_unfinished_tasks(world: World, timeout: float | timedelta) -> None:
     queue = world.queue()
     done, open_ = queue.submit_many([("ok", 1), ("email", 2)])
     queue.cancel(done.id)
@@ -137,7 +135,7 @@ def test_when_time_is_up_the_error_says_what_has_not_ended(
 
 
 @pytest.mark.parametrize("timeout", [0, timedelta(0), -5])
-def test_no_time_at_all_means_one_look(world: World, timeout: float | timedelta) -> None:
+def test_zero_timeout_checks_once(world: World, timeout: float | timedelta) -> None:
     queue = world.queue()
     task = queue.submit("ok", 1)
 
@@ -147,7 +145,7 @@ def test_no_time_at_all_means_one_look(world: World, timeout: float | timedelta)
     assert queue.wait(task.id, timeout=timeout).status is TaskStatus.CANCELLED
 
 
-def test_what_does_not_exist_is_not_waited_for(world: World) -> None:
+def test_wait_for_unknown_task_fails_immediately(world: World) -> None:
     queue = world.queue()
     task = queue.submit("ok", 1)
 
@@ -205,7 +203,7 @@ def test_a_wait_leaves_nothing_behind_in_its_queue(world: World) -> None:
 
 
 @pytest.mark.parametrize("write", [str.upper, uuid.UUID, "  {} ".format])
-def test_an_id_is_known_however_it_is_written_and_a_change_ends_the_wait_at_once(
+def test_wait_normalizes_id_and_wakes_immediately_on_change(
     world: World, write: Callable[[str], Any]
 ) -> None:
     queue = world.queue()

@@ -85,7 +85,7 @@ def submits(queue: Queue, count: int, **options: Any) -> list[Callable[[], Task]
     return [lambda n=n: queue.submit("ok", n, **options) for n in range(count)]  # type: ignore[misc]
 
 
-def test_what_is_submitted_while_another_is_written_travels_together(
+def test_submits_during_a_write_share_the_next_write(
     world: World, store: Gated, queue: Queue
 ) -> None:
     first, futures = behind_one(store, queue, submits(queue, 20))
@@ -99,7 +99,7 @@ def test_what_is_submitted_while_another_is_written_travels_together(
     assert len(world.runs) == 21
 
 
-def test_each_has_its_own_options_and_comes_when_it_is_due(
+def test_coalesced_tasks_keep_their_options_and_due_times(
     world: World, store: Gated, queue: Queue
 ) -> None:
     soon: Callable[[], Task] = lambda: queue.submit("ok", "soon", max_retries=7)  # noqa: E731
@@ -171,9 +171,7 @@ def test_an_error_of_the_store_is_raised_in_each_thread(
     assert set(world.statuses()) == {first.id}
 
 
-def test_where_nobody_knows_each_thread_gets_the_id_of_its_own_task(
-    store: Gated, queue: Queue
-) -> None:
+def test_submit_unclear_gives_each_thread_its_own_task_id(store: Gated, queue: Queue) -> None:
     store.problem = StoreUnclear("connection lost")
 
     _, futures = behind_one(store, queue, submits(queue, 3))
@@ -183,9 +181,7 @@ def test_where_nobody_knows_each_thread_gets_the_id_of_its_own_task(
     assert len({error.task_ids for error in errors if isinstance(error, SubmitUnclear)}) == 3
 
 
-def test_an_interrupt_of_the_one_that_writes_is_no_interrupt_of_the_others(
-    store: Gated, queue: Queue
-) -> None:
+def test_interrupted_writer_gives_other_threads_submit_unclear(store: Gated, queue: Queue) -> None:
     store.problem = KeyboardInterrupt()
 
     _, futures = behind_one(store, queue, submits(queue, 3))
@@ -194,7 +190,7 @@ def test_an_interrupt_of_the_one_that_writes_is_no_interrupt_of_the_others(
     assert kinds == ["KeyboardInterrupt", "SubmitUnclear", "SubmitUnclear"]
 
 
-def test_a_timeout_of_the_one_that_writes_is_no_trouble_of_the_others(
+def test_task_timeout_in_writer_does_not_fail_other_threads(
     world: World, store: Gated, queue: Queue
 ) -> None:
     store.during = lambda: shielded().interrupt(TaskTimeout)
@@ -206,7 +202,7 @@ def test_a_timeout_of_the_one_that_writes_is_no_trouble_of_the_others(
     assert len(world.statuses()) == 4
 
 
-def test_what_an_interrupted_thread_has_stored_for_others_is_not_stored_again(
+def test_tasks_stored_by_interrupted_writer_are_not_stored_twice(
     world: World, store: Gated, queue: Queue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     succeed = PendingWrite.succeed
@@ -240,7 +236,7 @@ def test_a_store_that_does_not_answer_is_waited_for_once(
     assert kinds.count(StoreUnavailable) >= 4
 
 
-def test_more_than_fit_into_a_batch_go_into_several(
+def test_coalesced_submits_are_split_at_batch_size(
     world: World, store: Gated, queue: Queue
 ) -> None:
     large = "x" * 100_000
@@ -251,7 +247,7 @@ def test_more_than_fit_into_a_batch_go_into_several(
     assert sorted(len(batch.tasks) for batch in world.batches()) == [1, 1, 2, 2]
 
 
-def test_within_a_block_of_batching_and_not_outside_of_it(world: World, store: Gated) -> None:
+def test_submits_coalesce_only_inside_batching_block(world: World, store: Gated) -> None:
     queue = Queue(store)
     store.gate.set()
 
@@ -264,7 +260,7 @@ def test_within_a_block_of_batching_and_not_outside_of_it(world: World, store: G
     assert queue._coalescer._groups == {}
 
 
-def test_connect_takes_it_as_an_option(tmp_path: Any) -> None:
+def test_connect_can_enable_coalescing(tmp_path: Any) -> None:
     with connect(path=tmp_path / "queue.db", coalesce=True) as queue:
         with ThreadPoolExecutor(8) as pool:
             tasks = list(pool.map(lambda n: queue.submit("ok", n), range(200)))

@@ -27,9 +27,7 @@ def queue(world: World) -> Queue:
     return queue
 
 
-def test_the_middleware_of_a_worker_sees_what_that_of_the_queue_has_added(
-    world: World, queue: Queue
-) -> None:
+def test_worker_middleware_sees_headers_from_submit_middleware(world: World, queue: Queue) -> None:
     seen: list[Any] = []
     worker = world.worker(queue)
 
@@ -78,7 +76,7 @@ def test_a_middleware_sees_the_tasks_once_they_are_stored(world: World) -> None:
     assert seen == [("ok", 0, [1]), (None, 0, [2, 3])]
 
 
-def test_a_middleware_can_not_swallow_that_nothing_was_stored(world: World) -> None:
+def test_middleware_cannot_suppress_a_failed_submit(world: World) -> None:
     queue = world.queue()
     queue.middleware(lambda _: suppress(Exception))
 
@@ -89,7 +87,7 @@ def test_a_middleware_can_not_swallow_that_nothing_was_stored(world: World) -> N
 @pytest.mark.parametrize(
     "headers", [{"a": 1}, {1: "a"}, "a", {"a": "b" * 16_384}], ids=["value", "name", "text", "long"]
 )
-def test_headers_that_are_no_texts_or_too_long_are_refused(queue: Queue, headers: Any) -> None:
+def test_non_string_or_oversized_headers_are_rejected(queue: Queue, headers: Any) -> None:
     with pytest.raises(InvalidOptions, match="headers"):
         queue.submit("ok", headers=headers)
 

@@ -81,7 +81,7 @@ def test_a_task_scheduled_at_or_after_its_deadline_is_refused_with_both_times(
     assert f"deadline is {(START + 60 * MINUTE - behind).isoformat()[:16]}" in str(refused.value)
 
 
-def test_a_deadline_that_has_passed_or_is_now_is_taken_as_it_is() -> None:
+def test_past_or_immediate_deadline_is_accepted() -> None:
     assert terms(ttl_seconds=0).expires_at == START
     assert terms(ttl=timedelta(0)).expires_at == START
     assert terms(expires_at=START - MINUTE).expires_at == START - MINUTE
@@ -136,9 +136,7 @@ REFUSED: list[tuple[dict[str, Any], str]] = [
 
 
 @pytest.mark.parametrize(("options", "words"), REFUSED)
-def test_an_option_that_makes_no_sense_is_refused_by_name(
-    options: dict[str, Any], words: str
-) -> None:
+def test_invalid_option_is_rejected_by_name(options: dict[str, Any], words: str) -> None:
     with pytest.raises(InvalidOptions, match=words) as refused:
         terms(**options)
 
@@ -146,13 +144,13 @@ def test_an_option_that_makes_no_sense_is_refused_by_name(
 
 
 @pytest.mark.parametrize("name", ["timeout", "job_timeout"])
-def test_the_timeout_of_another_queue_gets_a_suggestion(name):
+def test_timeout_option_of_other_libraries_gets_a_suggestion(name):
     with pytest.raises(TypeError, match=r"timeout_seconds'?[.?] Valid options"):
         terms(**{name: 60})
 
 
 @pytest.mark.parametrize("name", ["expires_in", "TTL", "countdown", "eta", "input"])
-def test_an_option_that_does_not_exist_is_refused_with_those_that_do(name: str) -> None:
+def test_unknown_option_error_lists_valid_options(name: str) -> None:
     with pytest.raises(TypeError) as refused:
         terms(**{name: 60})
 
@@ -183,7 +181,7 @@ def test_an_option_that_does_not_exist_is_refused_where_a_new_deadline_is_given(
         },
     ),
 )
-def test_any_options_are_agreed_to_or_refused(options: dict[str, Any]) -> None:
+def test_arbitrary_options_are_accepted_or_raise_invalid_options(options: dict[str, Any]) -> None:
     try:
         agreed = terms(**options)
     except InvalidOptions:
@@ -211,7 +209,7 @@ def test_a_naive_time_is_local_time() -> None:
 
 
 @pytest.mark.usefixtures("local_zone")
-def test_the_hour_that_comes_twice_is_told_apart_as_python_does() -> None:
+def test_ambiguous_dst_time_respects_fold() -> None:
     first = datetime(2026, 10, 25, 2, 30)  # noqa: DTZ001
     second = first.replace(fold=1)
 
@@ -220,7 +218,7 @@ def test_the_hour_that_comes_twice_is_told_apart_as_python_does() -> None:
 
 
 @pytest.mark.usefixtures("local_zone")
-def test_a_span_over_the_change_of_the_clocks_is_as_long_as_it_says() -> None:
+def test_duration_across_dst_change_is_elapsed_time() -> None:
     before = datetime(2026, 3, 29, 1, 59)  # noqa: DTZ001
 
     agreed = terms(schedule_at=before, ttl=timedelta(hours=2))
@@ -230,7 +228,7 @@ def test_a_span_over_the_change_of_the_clocks_is_as_long_as_it_says() -> None:
 
 
 @pytest.mark.usefixtures("local_zone")
-def test_the_same_moment_in_two_zones_is_no_window() -> None:
+def test_equal_start_and_deadline_in_different_zones_are_rejected() -> None:
     local = datetime(2026, 1, 1, 14, 0)  # noqa: DTZ001
 
     with pytest.raises(InvalidOptions, match="2026-01-01T13:00"):
@@ -240,7 +238,7 @@ def test_the_same_moment_in_two_zones_is_no_window() -> None:
 # --- items
 
 
-def test_an_invalid_task_is_refused_by_its_number() -> None:
+def test_invalid_task_error_gives_its_position() -> None:
     for wrong in ("ab", ("only",), ("a", 1, 2), 5, None, {"a": 1}):
         with pytest.raises(InvalidOptions, match=r"tasks\[1\] must be"):
             list(Intake().items([("email", 1), wrong], {}, START, {}))  # type: ignore[list-item]
@@ -346,7 +344,7 @@ def test_large_inputs_of_many_types_do_not_fill_the_memory() -> None:
     assert most <= 64 * 1024 * 1024
 
 
-def test_what_came_before_the_source_broke_off_is_given_out() -> None:
+def test_items_are_yielded_before_source_error_is_raised() -> None:
     def source() -> Iterator[Item]:
         yield from make_items("a", "b", "a")
         raise OSError("the file ends here")
@@ -360,7 +358,7 @@ def test_what_came_before_the_source_broke_off_is_given_out() -> None:
 
 
 @pytest.mark.parametrize("size", [0, -1, 65_537, 1.0, True, None, "10"])
-def test_a_batch_size_that_makes_no_sense_is_refused(size: Any) -> None:
+def test_invalid_batch_size_is_rejected(size: Any) -> None:
     with pytest.raises(InvalidOptions, match="batch_size must be an int from 1 to 65,536"):
         resolve.check_batch_size(size)
 
@@ -384,7 +382,7 @@ def test_a_batch_is_made_of_its_items_in_order() -> None:
     assert entry.expires == keys.ceil_epoch_seconds(START) + 60
 
 
-def test_a_batch_for_later_is_due_later_and_one_for_earlier_is_due_now() -> None:
+def test_future_batch_is_due_later_and_past_batch_is_due_now() -> None:
     group = [build.item(0, "email", None)]
 
     later = build.batch(group, [terms(delay=60 * MINUTE)], facts(), BITS)
@@ -395,7 +393,7 @@ def test_a_batch_for_later_is_due_later_and_one_for_earlier_is_due_now() -> None
     assert earlier.tasks[0].available_at == START - 60 * MINUTE
 
 
-def test_what_the_caller_does_to_an_input_afterwards_does_not_reach_the_task() -> None:
+def test_mutating_input_after_submit_does_not_change_the_task() -> None:
     given: dict[str, Any] = {"to": ["ada"]}
 
     batch = build.batch([build.item(0, "email", given)], [terms()], facts(), BITS)
@@ -404,7 +402,7 @@ def test_what_the_caller_does_to_an_input_afterwards_does_not_reach_the_task() -
     assert batch.tasks[0].input == {"to": ["ada"]}
 
 
-def test_the_options_of_a_resubmitted_task_are_its_own_without_times() -> None:
+def test_resubmit_inherits_options_except_delay_and_deadline() -> None:
     policy = RetryPolicy(initial_seconds=9)
     task = evolve(
         make_any(TaskStatus.EXPIRED, ttl=5, retry_policy=policy, max_retries=7, priority=-3),

@@ -115,7 +115,7 @@ REFUSED: list[tuple[tuple[Any, ...], dict[str, Any], type[Exception]]] = [
 
 
 @pytest.mark.parametrize(("arguments", "options", "error"), REFUSED)
-def test_what_is_refused_leaves_the_store_unchanged(
+def test_rejected_submit_leaves_store_unchanged(
     world: World, arguments: tuple[Any, ...], options: dict[str, Any], error: type[Exception]
 ) -> None:
     with pytest.raises(error):
@@ -127,9 +127,7 @@ def test_what_is_refused_leaves_the_store_unchanged(
 
 
 @pytest.mark.parametrize("is_done", [True, False])
-def test_a_submit_whose_answer_was_lost_carries_the_id_under_which_to_look(
-    world: World, is_done: bool
-) -> None:
+def test_lost_response_raises_submit_unclear_with_task_id(world: World, is_done: bool) -> None:
     store = FaultyStore(world.store)
     (store.fail_after if is_done else store.fail_before)(1, StoreUnclear("connection lost"))
 
@@ -177,13 +175,13 @@ def test_inputs_above_the_size_of_a_batch_are_split(world: World) -> None:
     assert len(tasks) == 5
 
 
-def test_no_tasks_are_no_work(world: World) -> None:
+def test_submitting_no_tasks_does_nothing(world: World) -> None:
     assert world.queue().submit_many([]) == []
     assert list(world.queue().submit_stream([])) == []
     assert world.store.list("") == []
 
 
-def test_a_batch_holds_no_more_than_ids_can_number(world: World) -> None:
+def test_batch_size_beyond_task_id_range_is_rejected(world: World) -> None:
     with pytest.raises(InvalidOptions, match="batch_size"):
         world.queue().submit_many(pairs(1), batch_size=65_537)
 
@@ -202,7 +200,7 @@ def test_when_a_store_fails_in_the_middle_the_error_says_what_is_stored(world: W
     assert [task.input for task in stored] == sorted(task.input for task in stored)
 
 
-def test_what_is_stored_is_reported_in_the_order_given_whatever_the_types(world: World) -> None:
+def test_stored_tasks_are_reported_in_input_order_across_types(world: World) -> None:
     given = [("rare", 0), *((("ok", n)) for n in range(1, 200)), ("rare", 200)]
     store = Breaking(world.store, good=15)
 
@@ -223,7 +221,7 @@ def test_a_rare_type_that_is_stored_last_comes_first_if_it_was_given_first(world
     assert [task.input for task in tasks] == list(range(200))
 
 
-def test_what_may_or_may_not_be_stored_is_reported_apart(world: World) -> None:
+def test_submit_many_error_separates_stored_from_unclear_tasks(world: World) -> None:
     store = Mute(world.store, good=2, error=StoreUnclear("connection lost"))
 
     with pytest.raises(SubmitManyError) as broken:
@@ -235,7 +233,7 @@ def test_what_may_or_may_not_be_stored_is_reported_apart(world: World) -> None:
     assert "may or may not be" in str(broken.value)
 
 
-def test_a_refusal_of_the_store_is_the_cause(world: World) -> None:
+def test_store_refusal_is_chained_as_the_error_cause(world: World) -> None:
     store = Breaking(world.store, good=0, error=StoreAccessDenied("403"))
 
     with pytest.raises(SubmitManyError) as broken:
@@ -265,7 +263,7 @@ def test_where_no_more_threads_can_be_started_the_caller_stores_the_tasks(
     assert {task.id for task in tasks} == set(world.statuses())
 
 
-def test_a_source_that_breaks_off_before_all_are_checked_stores_nothing(world: World) -> None:
+def test_source_error_during_validation_stores_nothing(world: World) -> None:
     def source() -> Iterator[tuple[str, Any]]:
         yield from pairs(500)
         raise OSError("the file ends here")
@@ -318,14 +316,14 @@ def test_a_stream_refuses_wrong_options_at_once(world: World) -> None:
         world.queue().submit_stream(pairs(1), batch_size=0)
 
 
-def test_a_task_of_a_stream_is_stored_when_it_is_given_out(world: World) -> None:
+def test_streamed_task_is_stored_before_it_is_yielded(world: World) -> None:
     queue = world.queue()
 
     for task in queue.submit_stream(pairs(40), batch_size=5):
         assert queue.get(task.id) == task
 
 
-def test_tasks_before_one_that_is_refused_are_stored_and_given_out(world: World) -> None:
+def test_stream_stores_and_yields_tasks_before_an_invalid_one(world: World) -> None:
     source = itertools.chain(pairs(25), [("ok", {1})], pairs(25))
     given = []
 
@@ -336,7 +334,7 @@ def test_tasks_before_one_that_is_refused_are_stored_and_given_out(world: World)
     assert len(world.statuses()) == 25
 
 
-def test_a_source_that_breaks_off_ends_a_stream_after_what_came_before(world: World) -> None:
+def test_stream_yields_earlier_tasks_before_source_error(world: World) -> None:
     def source() -> Iterator[tuple[str, Any]]:
         yield from pairs(12)
         raise OSError("the line is dead")
@@ -361,7 +359,7 @@ def test_a_stream_whose_store_fails_has_yielded_or_reports_all_stored_tasks(
     assert {task.id for task in (*given, *broken.value.stored)} == set(world.statuses())
 
 
-def test_a_stream_that_is_given_up_leaves_no_thread_behind(world: World) -> None:
+def test_abandoned_stream_leaks_no_thread(world: World) -> None:
     earlier_threads = set(threading.enumerate())
     stream = world.queue().submit_stream(pairs(1000), batch_size=10)
     first = next(stream)

@@ -78,7 +78,7 @@ def test_task_types_that_share_a_scope_take_turns_with_a_key() -> None:
     assert {task.task_type for task in queue.list("completed")} == {"ok", "email"}
 
 
-def test_a_task_is_not_cancelled_for_the_type_that_had_its_key_before() -> None:
+def test_cancel_by_type_spares_other_type_that_reused_the_key() -> None:
     world = World()
     queue = world.queue()
     shared: Any = {"unique": "key", "idempotency_scope": "shop"}
@@ -180,7 +180,7 @@ def test_another_input_under_a_key_is_a_conflict_unless_told_otherwise() -> None
     assert (returned.id, returned.input) == (first.id, 1)
 
 
-def test_a_conflict_is_told_from_a_submit_of_unknown_fate() -> None:
+def test_unclear_recovery_write_during_conflict_raises_store_unclear() -> None:
     """On the way the task of a dead worker is recovered, and nobody knows if that is written."""
     world = World()
     queue = world.queue()
@@ -201,7 +201,7 @@ def test_a_conflict_is_told_from_a_submit_of_unknown_fate() -> None:
         world.queue(Silent(world.store), seed=2).submit("ok", 2, unique="key")
 
 
-def test_replacing_a_pending_task_puts_it_off_each_time() -> None:
+def test_replacing_a_pending_task_postpones_it_each_time() -> None:
     world = World()
     queue = world.queue()
     for number in (1, 2, 2):
@@ -220,7 +220,7 @@ def test_replacing_a_pending_task_puts_it_off_each_time() -> None:
     assert [each.event for each in done.history][:3] == ["created", "replaced", "replaced"]
 
 
-def test_what_replaces_a_task_that_is_being_retried_has_all_its_attempts() -> None:
+def test_replacement_of_retrying_task_gets_all_its_attempts() -> None:
     world = World()
     queue = world.queue()
     worker = Worker(queue, check=False)
@@ -417,7 +417,7 @@ def test_a_batch_that_was_deleted_by_hand_frees_its_key() -> None:
         ({"unique_for": HOUR}, "unique_for needs a key"),
     ],
 )
-def test_a_key_that_makes_no_sense_is_refused(options: dict[str, Any], says: str) -> None:
+def test_invalid_unique_key_is_rejected(options: dict[str, Any], says: str) -> None:
     queue = World().queue()
 
     with pytest.raises(InvalidOptions, match=says):

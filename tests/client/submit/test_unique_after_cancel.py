@@ -65,7 +65,7 @@ def test_a_new_task_starts_when_the_cancelled_one_has_ended(has_stopped, second)
         (KEY, KEY | {"unique_for": 60}, True),
     ],
 )
-def test_a_reservation_still_holds(has_stopped, first, second, answer):
+def test_key_stays_reserved_after_cancellation(has_stopped, first, second, answer):
     found = cancel_and_submit(has_stopped=has_stopped, first=first, second=second)
 
     assert found == (answer, FIRST_RUN)

@@ -93,7 +93,7 @@ def test_tasks_are_chosen_by_the_functions_that_they_call(queue: Queue) -> None:
     assert [task.input["args"] for task in queue.list(status="cancelled")] == [[1, 2]]
 
 
-def test_who_may_not_view_tasks_sees_none() -> None:
+def test_user_without_view_permission_sees_no_tasks() -> None:
     assert Client().get(HOME).url.startswith("/admin/login/")  # type: ignore[attr-defined]
     browser = client()
 
@@ -101,7 +101,7 @@ def test_who_may_not_view_tasks_sees_none() -> None:
     assert browser.get(HOME).status_code == 403
 
 
-def test_who_may_only_view_tasks_changes_none(queue: Queue) -> None:
+def test_view_only_user_cannot_change_tasks(queue: Queue) -> None:
     task = queue.submit("send_email", {"to": "bob"})
     browser = client("view_task")
 
@@ -114,7 +114,7 @@ def test_who_may_only_view_tasks_changes_none(queue: Queue) -> None:
     assert queue.get(task.id).status is TaskStatus.PENDING
 
 
-def test_a_change_names_who_made_it_and_needs_the_token_of_django(queue: Queue) -> None:
+def test_change_records_the_user_and_requires_csrf_token(queue: Queue) -> None:
     task = queue.submit("send_email", {"to": "bob"})
     browser = client("change_task", enforce_csrf_checks=True)
     form = {"id": task.id, "do": "cancel"}
@@ -129,7 +129,7 @@ def test_a_change_names_who_made_it_and_needs_the_token_of_django(queue: Queue) 
     assert queue.get(task.id).cancelled_by == "ann"
 
 
-def test_many_are_changed_after_a_confirmation(queue: Queue) -> None:
+def test_bulk_change_applies_after_confirmation(queue: Queue) -> None:
     tasks = [queue.submit("send_email", number) for number in range(3)]
     browser = client("change_task")
     form = {"id": [task.id for task in tasks], "do": "cancel"}

@@ -49,7 +49,7 @@ def log_in(window: Chromium, url: str, name: str) -> None:
     window.complaints()
 
 
-def test_who_may_change_tasks_does_it_on_the_admin_site(
+def test_user_with_change_permission_changes_tasks_in_admin(
     site: tuple[str, Queue], window: Chromium
 ) -> None:
     url, queue = site
@@ -86,9 +86,7 @@ def test_who_may_change_tasks_does_it_on_the_admin_site(
         assert ("Changed since" in window.text) == (width > 600)  # a phone has the filters folded
 
 
-def test_who_may_only_view_tasks_finds_nothing_to_press(
-    site: tuple[str, Queue], window: Chromium
-) -> None:
+def test_view_only_user_sees_no_action_buttons(site: tuple[str, Queue], window: Chromium) -> None:
     url, queue = site
     task = queue.submit("report")
     log_in(window, url, "bob")
@@ -99,7 +97,7 @@ def test_who_may_only_view_tasks_finds_nothing_to_press(
         assert not window.run("return document.querySelector('.buquet form[method=post]')")
 
 
-def test_who_may_not_view_tasks_finds_no_way_to_them(
+def test_user_without_view_permission_cannot_reach_tasks(
     site: tuple[str, Queue], window: Chromium
 ) -> None:
     url, _ = site

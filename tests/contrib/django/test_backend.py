@@ -121,7 +121,7 @@ def test_a_failed_attempt_is_made_again_until_no_retries_are_left(
         _ = result.return_value
 
 
-def test_what_is_not_worth_another_attempt_fails_at_once(worker: Worker) -> None:
+def test_non_retryable_error_fails_immediately(worker: Worker) -> None:
     refused, odd, fine = shop.refuse.enqueue(), give.enqueue("a set"), give.enqueue("a tuple")
     worker.drain()
 
@@ -132,7 +132,7 @@ def test_what_is_not_worth_another_attempt_fails_at_once(worker: Worker) -> None
     assert fine.return_value == ["a tuple", "bytes"]
 
 
-def test_a_function_that_exits_only_fails(worker: Worker) -> None:
+def test_system_exit_only_fails_the_task(worker: Worker) -> None:
     result = shop.leave.using(max_retries=0).enqueue()
     worker.drain()
     result.refresh()
@@ -197,7 +197,7 @@ def test_a_worker_serves_some_queue_names_or_all() -> None:
         make_worker(queue_names=["post"])
 
 
-def test_where_any_queue_name_will_do_the_worker_is_told_which(clock: FakeClock) -> None:
+def test_worker_requires_queue_names_if_backend_allows_any(clock: FakeClock) -> None:
     with override_settings(TASKS=site(clock, queues=[])):
         note.using(queue_name="anything").enqueue(1)
 
@@ -222,7 +222,7 @@ def test_backends_that_share_a_store_share_workers_but_no_results(
             task_backends["default"].get_result(each.id)
 
 
-def test_options_are_those_of_the_backend_then_of_the_task(clock: FakeClock) -> None:
+def test_task_options_override_backend_options(clock: FakeClock) -> None:
     with override_settings(TASKS=site(clock, max_retries=7, ttl=timedelta(hours=1))):
         usual = add.enqueue(1, 2).id
         own = (
@@ -235,7 +235,7 @@ def test_options_are_those_of_the_backend_then_of_the_task(clock: FakeClock) -> 
     assert (two.timeout_seconds, two.priority) == (9, 3)
 
 
-def test_of_equal_unique_tasks_one_at_a_time_is_unfinished(worker: Worker) -> None:
+def test_only_one_equal_unique_task_is_unfinished_at_a_time(worker: Worker) -> None:
     unique = note.using(unique="one")
     first, again = unique.enqueue(1), unique.enqueue(1)
     other = add.using(unique="one").enqueue(1, 2)
@@ -314,7 +314,7 @@ def test_arguments_that_are_not_json_are_refused_and_nothing_is_stored(
     assert list(queue.list()) == []
 
 
-def test_what_the_backend_can_not_take_is_refused(clock: FakeClock) -> None:
+def test_unknown_or_malformed_queue_name_is_rejected(clock: FakeClock) -> None:
     with pytest.raises(InvalidTask, match="post"):
         note.using(queue_name="post")
     with (
@@ -333,14 +333,12 @@ def test_what_the_backend_can_not_take_is_refused(clock: FakeClock) -> None:
         ("queue", "queue_n"),
     ],
 )
-def test_an_option_that_there_is_not_is_named_with_the_one_that_is_meant(
-    given: str, meant: str
-) -> None:
+def test_unknown_option_gets_a_suggestion(given: str, meant: str) -> None:
     with pytest.raises(TypeError, match=f"Unknown option '{given}'. Did you mean '{meant}"):
         note.using(**{given: 5})
 
 
-def test_times_have_no_zone_where_django_has_none(clock: FakeClock) -> None:
+def test_times_are_naive_when_use_tz_is_off(clock: FakeClock) -> None:
     with override_settings(USE_TZ=False, TIME_ZONE="Europe/Berlin"):
         result = note.using(run_after=datetime(2030, 1, 1, 14)).enqueue(1)  # noqa: DTZ001
         task = note.get_result(result.id).task
@@ -400,7 +398,7 @@ def test_backends_with_other_options_share_workers_if_their_store_is_the_same(
     assert DONE == ["mail"]
 
 
-def test_where_the_default_backend_is_another_the_first_of_ours_has_the_queue() -> None:
+def test_get_queue_falls_back_to_first_buquet_backend() -> None:
     immediate = f"{BaseTaskBackend.__module__.rpartition('.')[0]}.immediate.ImmediateBackend"
     ours = {"BACKEND": BACKEND, "OPTIONS": {"url": "memory:"}}
     with override_settings(TASKS={"default": {"BACKEND": immediate}, "later": ours}):

@@ -69,7 +69,7 @@ def test_an_enqueued_task_is_ready_until_a_worker_has_run_it(function: Any) -> N
         ("leave", SystemExit, "SystemExit: 3"),
     ],
 )
-def test_whatever_a_function_raises_fails_its_task_and_is_told_as_python_does(
+def test_exception_fails_task_with_standard_python_traceback(
     name: str, error: type[BaseException], text: str
 ) -> None:
     arguments = ["bread (of 3)"] if name == "order" else []
@@ -87,7 +87,7 @@ def test_whatever_a_function_raises_fails_its_task_and_is_told_as_python_does(
     assert "(tasks.py" not in told.traceback
 
 
-def test_a_result_is_read_through_the_function_that_it_is_of() -> None:
+def test_get_result_rejects_other_function_and_unknown_id() -> None:
     result = add.enqueue(1, 2)
 
     with pytest.raises(Exception, match="does not match"):
@@ -147,7 +147,7 @@ def test_the_higher_priority_goes_first_and_then_what_has_been_due_for_longer(
     assert DONE == ["first", "second", "third", "fourth"]
 
 
-def test_enqueue_neither_waits_for_a_commit_nor_is_taken_back() -> None:
+def test_enqueue_is_immediate_and_not_rolled_back() -> None:
     with transaction.atomic():
         result = note.enqueue("inside")
         assert get_queue().get(result.id).status == "pending"

@@ -105,7 +105,7 @@ def test_a_thread_that_ends_closes_the_connection_that_it_kept(queue, worker, da
         connection.execute("SELECT 1")
 
 
-def test_a_transaction_that_a_task_leaves_open_does_not_swallow_the_next(
+def test_transaction_left_open_by_task_does_not_affect_next_task(
     queue: Queue, worker: Worker, database: dict[str, Any]
 ) -> None:
     @worker.task("enter")

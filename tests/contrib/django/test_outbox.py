@@ -198,7 +198,7 @@ def test_a_database_without_the_table_submits_directly(site, caplog):
     assert inputs() == [1, 2]
 
 
-def test_without_the_app_an_outage_is_raised_and_a_key_is_taken(site):
+def test_without_outbox_app_outage_raises_and_unique_still_works(site):
     with override_settings(INSTALLED_APPS=["buquet.contrib.django"]):
         with store_down(), pytest.raises(StoreUnavailable):
             site.submit(1)
@@ -297,7 +297,7 @@ class Refusing:
         ({"TENANT_APPS": ["buquet.contrib.django.outbox"]}, "SHARED_APPS"),
     ],
 )
-def test_a_table_that_no_relay_reads_is_not_used_in_silence(site, caplog, settings, told):
+def test_outbox_table_that_no_relay_reads_is_bypassed_with_warning(site, caplog, settings, told):
     on_commit._warn_once_of_no_outbox.cache_clear()
     with override_settings(**settings), site.atomic():
         site.submit(1)
@@ -612,7 +612,7 @@ def test_four_relays_share_the_rows(site, moto, monkeypatch):
 
 
 @KEYS
-def test_a_row_that_outlasts_its_task_makes_no_other(site, clock, key):
+def test_row_that_outlives_its_task_creates_no_duplicate(site, clock, key):
     with backends(default={"url": site.url, "clock": clock}):
         with site.atomic():
             site.submit(1, **key)
@@ -766,7 +766,7 @@ def test_a_backlog_drains_in_bounded_memory(site, monkeypatch):
 # --- refusals
 
 
-def test_a_hopeless_row_is_kept_logged_once_and_named(site, caplog):
+def test_unsubmittable_row_is_kept_logged_once_and_reported(site, caplog):
     with store_down(), site.atomic():
         with site.atomic():
             gone = site.submit(1)
@@ -791,7 +791,7 @@ def test_a_hopeless_row_is_kept_logged_once_and_named(site, caplog):
 
 
 @pytest.mark.parametrize(("key", "stored"), [("unique", [1, 2]), ("idempotency_key", [1])])
-def test_a_conflict_waits_for_its_key_unless_that_is_remembered(site, clock, key, stored):
+def test_conflicting_row_is_relayed_later_unless_it_has_idempotency_key(site, clock, key, stored):
     with backends(default={"url": site.url, "clock": clock}):
         site.submit(1, **{key: "key"})
         site.submit(2, **{key: "key"})

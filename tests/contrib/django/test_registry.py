@@ -58,7 +58,7 @@ def test_a_plain_function_is_submitted_to_the_queue_of_the_site(queue: Queue) ->
 # --- transactions
 
 
-def test_what_is_submitted_on_commit_is_stored_then_under_the_id_that_was_told(
+def test_submit_on_commit_stores_task_under_the_returned_id(
     queue: Queue,
 ) -> None:
     with transaction.atomic():
@@ -94,20 +94,20 @@ def test_after_a_rollback_there_is_no_task(queue: Queue) -> None:
     assert list(queue.list()) == []
 
 
-def test_without_a_transaction_it_is_stored_at_once(queue: Queue) -> None:
+def test_submit_on_commit_outside_transaction_stores_immediately(queue: Queue) -> None:
     task_id = submit_on_commit(("send", {"to": 1}, {"priority": 5}))
 
     assert queue.get(task_id).priority == 5
 
 
-def test_it_follows_the_transaction_of_the_database_that_is_named(queue: Queue) -> None:
+def test_submit_on_commit_follows_the_named_database(queue: Queue) -> None:
     with transaction.atomic():
         with transaction.atomic(using="other"):
             task_id = submit_on_commit(thumbnail.prepare(7), using="other")
         assert queue.get(task_id).status is TaskStatus.PENDING
 
 
-def test_what_can_not_be_stored_is_refused_before_the_commit(queue: Queue) -> None:
+def test_invalid_submit_is_rejected_before_the_commit(queue: Queue) -> None:
     with transaction.atomic():
         with pytest.raises(InvalidPayload):
             submit_on_commit(("send", {1, 2}))
@@ -129,7 +129,7 @@ class TestOfASite(TestCase):
 
     databases = frozenset({"default", "other"})
 
-    def test_what_waits_for_the_commit_runs_when_the_test_says_so(self) -> None:
+    def test_on_commit_task_runs_with_captured_callbacks(self) -> None:
         with self.captureOnCommitCallbacks(execute=True) as callbacks:
             with transaction.atomic():
                 task_id = submit_on_commit(thumbnail.prepare(7))
@@ -224,9 +224,7 @@ def test_a_worker_takes_the_options_of_the_command_line_of_buquet(tmp_path: Path
         (["buquet_schedule", "trigger", "none"], "no schedule 'none'"),
     ],
 )
-def test_what_is_wrong_with_a_command_is_reported_in_one_line(
-    arguments: list[str], told: str
-) -> None:
+def test_command_error_is_reported_in_one_line(arguments: list[str], told: str) -> None:
     with pytest.raises(CommandError) as error:
         run(*arguments)
 
@@ -307,7 +305,7 @@ def test_the_tables_of_a_site_can_be_dumped() -> None:
     assert run("dumpdata", "buquet", "--all") == ["[]"]
 
 
-def test_a_transaction_that_a_hook_leaves_open_does_not_swallow_the_next(
+def test_transaction_left_open_by_hook_does_not_affect_later_work(
     queue: Queue, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     in_file = connections.settings["default"] | {"NAME": tmp_path / "site.db"}

@@ -213,7 +213,7 @@ def test_workers_share_a_limit_for_each_value(deploy: Deploy, buquet_queue: Queu
     assert sorted(each.output for each in buquet_queue.list("completed")) == ["north", "south"]
 
 
-def test_calls_have_their_tenants_by_a_function_or_by_the_site(
+def test_tenant_comes_from_fair_option_of_function_or_site(
     deploy: Deploy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(tasks, "handlers", {})

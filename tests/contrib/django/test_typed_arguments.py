@@ -23,7 +23,7 @@ def test_a_model_is_refused_with_the_advice_to_pass_its_key(make):
         greet.submit(make())
 
 
-def test_a_submit_on_commit_converts(buquet_queue):
+def test_submit_on_commit_converts_typed_arguments(buquet_queue):
     tasks, day = Registry(), date(2030, 1, 2)
     worker = Worker(buquet_queue, tasks)
 

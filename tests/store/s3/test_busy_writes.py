@@ -32,7 +32,7 @@ def test_a_submit_that_ends_in_503_is_unclear_and_still_unavailable(way, busy, l
     assert pickle.loads(pickle.dumps(caught.value)).task_ids == caught.value.task_ids
 
 
-def test_it_has_the_code_of_the_store():
+def test_error_carries_the_store_error_code():
     with pytest.raises(StoreUnavailable) as caught:
         Queue(Bucket(BUSY[0]).store()).submit("job")
 
@@ -48,7 +48,7 @@ def test_submit_many_names_the_tasks_that_may_be_stored():
 
 @pytest.mark.parametrize("first", [BUSY[0], error(500, "InternalError")])
 @pytest.mark.parametrize("status", [400, 403, 405, 429, 501, 507])
-def test_a_later_refusal_says_nothing_about_the_first_try(first, status):
+def test_submit_stays_unclear_if_retry_is_refused(first, status):
     with pytest.raises(SubmitUnclear):
         Queue(Bucket(first, error(status, str(status))).store()).submit("job")
 

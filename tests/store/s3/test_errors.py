@@ -128,7 +128,7 @@ UNDATED = Answer(
         ("create", Answer(500, b"<Error><Code><b/></Code></Error>")),
     ],
 )
-def test_a_field_that_can_not_be_read_is_a_fault_of_the_answer(act: str, odd: Answer) -> None:
+def test_unparsable_field_is_reported_as_bad_response(act: str, odd: Answer) -> None:
     kind = StoreUnclear if act in CONDITIONAL else StoreUnavailable
 
     with pytest.raises(StoreUnavailable) as caught:
@@ -198,7 +198,7 @@ def test_a_wrong_region_never_leads_to_another_host(act: str) -> None:
 
 
 @pytest.mark.parametrize("act", CONDITIONAL)
-def test_a_store_without_conditional_writes_is_named_so_at_once(act: str) -> None:
+def test_missing_conditional_writes_raise_store_unsuitable_immediately(act: str) -> None:
     stub = Stub(error(501, "NotImplemented"))
 
     with pytest.raises(StoreUnsuitable) as caught:
@@ -220,9 +220,7 @@ NOT_DONE = [
 
 
 @pytest.mark.parametrize(("act", "answer"), pairs(EVERY, NOT_DONE, "create"), ids=str)
-def test_what_a_store_has_not_done_is_asked_again_after_growing_waits(
-    act: str, answer: tuple[int, str]
-) -> None:
+def test_unprocessed_request_is_retried_with_backoff(act: str, answer: tuple[int, str]) -> None:
     stub = Stub(*[error(*answer)] * 5, GOOD[act])
 
     ACTS[act](stub.store())
@@ -232,7 +230,7 @@ def test_what_a_store_has_not_done_is_asked_again_after_growing_waits(
     assert sum(stub.clock.slept) > 1
 
 
-def test_waits_are_random() -> None:
+def test_retry_delays_have_jitter() -> None:
     waits = []
     for _ in range(5):
         stub = Stub(error(503, "SlowDown"), GOOD["list"])
@@ -270,7 +268,7 @@ BREAKS = {
 
 
 @pytest.mark.parametrize(("act", "failure"), pairs(UNCONDITIONAL, list(BREAKS), "get", "put"))
-def test_what_can_be_done_twice_is_tried_again(act: str, failure: str) -> None:
+def test_idempotent_requests_are_retried(act: str, failure: str) -> None:
     stub = Stub(BREAKS[failure], BREAKS[failure], GOOD[act])
 
     ACTS[act](stub.store())
@@ -313,7 +311,7 @@ def test_a_conditional_write_that_could_not_be_sent_is_tried_again(act: str) -> 
 
 @pytest.mark.parametrize("code", ["ConditionalRequestConflict", "ConcurrentModification"])
 @pytest.mark.parametrize("act", CONDITIONAL)
-def test_a_race_with_another_write_is_run_again(act: str, code: str) -> None:
+def test_409_conflict_is_retried(act: str, code: str) -> None:
     stub = Stub(error(409, code), GOOD[act])
 
     assert ACTS[act](stub.store()) == '"1"'
@@ -321,7 +319,7 @@ def test_a_race_with_another_write_is_run_again(act: str, code: str) -> None:
 
 
 @pytest.mark.parametrize("act", CONDITIONAL)
-def test_a_race_that_does_not_end_is_unclear_and_not_lost(act: str) -> None:
+def test_persistent_409_conflict_raises_store_unclear(act: str) -> None:
     stub = Stub(error(409, "ConditionalRequestConflict"))
 
     with pytest.raises(StoreUnclear):
@@ -338,12 +336,12 @@ def test_a_race_that_does_not_end_is_unclear_and_not_lost(act: str) -> None:
         ("update", 404, "NoSuchKey"),
     ],
 )
-def test_a_condition_that_does_not_hold_is_a_value(act: str, status: int, code: str) -> None:
+def test_failed_precondition_returns_conflict(act: str, status: int, code: str) -> None:
     assert ACTS[act](Stub(error(status, code)).store()) == Conflict()
 
 
 @pytest.mark.parametrize("timeout", [5, 10], ids=["connect", "read"])
-def test_a_store_that_swallows_everything_is_given_up_within_half_a_minute(timeout: int) -> None:
+def test_unresponsive_store_times_out_within_30_seconds(timeout: int) -> None:
     kinds = {
         5: botocore.exceptions.ConnectTimeoutError,
         10: botocore.exceptions.ReadTimeoutError,
@@ -358,7 +356,7 @@ def test_a_store_that_swallows_everything_is_given_up_within_half_a_minute(timeo
     assert stub.clock.monotonic() - begun < 30
 
 
-def test_half_a_date_tells_no_time() -> None:
+def test_truncated_date_header_is_ignored() -> None:
     cut = Answer(200, b"", {"Content-Length": "0", "ETag": '"1"', "Date": "Thu, 01 Jan 2026 23:5"})
     store = Stub(cut, error(404, "NoSuchKey")).store()
 
@@ -368,7 +366,7 @@ def test_half_a_date_tells_no_time() -> None:
 
 
 @pytest.mark.parametrize("day", ["Thu, 01 Jan 9999 00:00:00 -9900", "Thu, 01 Jan 2026 +1e99"])
-def test_an_odd_date_tells_no_time(day: str) -> None:
+def test_invalid_date_header_is_ignored(day: str) -> None:
     store = Stub(Answer(200, b"", {"ETag": '"1"', "Date": day}), error(404, "NoSuchKey")).store()
 
     store.put("key", b"")
@@ -448,7 +446,7 @@ def test_a_listing_that_gives_the_same_page_again_is_an_error() -> None:
     assert len(stub.requests) == 2
 
 
-def test_a_store_that_does_not_know_where_to_start_is_not_listed_without_end() -> None:
+def test_listing_terminates_if_store_ignores_start_after() -> None:
     stub = Stub(listing(*(f"{n:04}" for n in range(PAGE))))
 
     keys = [listed.key for listed in walk(stub.store(), "")]
@@ -457,7 +455,7 @@ def test_a_store_that_does_not_know_where_to_start_is_not_listed_without_end() -
     assert len(stub.requests) == 2
 
 
-def test_unchanged_is_no_answer_to_who_has_no_version() -> None:
+def test_304_response_to_unconditional_get_is_an_error() -> None:
     with pytest.raises(StoreRefused):
         Stub(Answer(304)).store().get("key")
 
@@ -470,7 +468,7 @@ def test_a_listing_goes_on_after_a_page_that_is_short_but_not_the_last() -> None
     assert keys == ["a", "b", "c"]
 
 
-def test_a_certificate_that_can_not_be_verified_is_a_matter_of_settings() -> None:
+def test_unverifiable_certificate_is_a_configuration_error() -> None:
     raised = botocore.exceptions.SSLError(
         endpoint_url=ENDPOINT, error="[SSL: CERTIFICATE_VERIFY_FAILED] self-signed"
     )
@@ -482,7 +480,7 @@ def test_a_certificate_that_can_not_be_verified_is_a_matter_of_settings() -> Non
     assert len(stub.requests) == 1
 
 
-def test_an_endpoint_that_is_no_url_is_a_matter_of_settings() -> None:
+def test_invalid_endpoint_url_is_a_configuration_error() -> None:
     with pytest.raises(StoreMisconfigured, match="Invalid endpoint: nonsense"):
         S3Store("bucket", endpoint_url="nonsense").get("key")
 

@@ -53,9 +53,7 @@ NO_ANSWERS = {
 
 # Each operation of S3 has its own check of what came. The other two acts are puts.
 @pytest.mark.parametrize(("act", "name"), pairs(ACTS, list(NO_ANSWERS), *READS))
-def test_a_page_in_the_place_of_an_answer_is_an_error_that_says_what_came(
-    act: str, name: str
-) -> None:
+def test_non_s3_response_raises_error_naming_its_content_type(act: str, name: str) -> None:
     page = NO_ANSWERS[name]
     stub = Stub(page)
 
@@ -66,12 +64,12 @@ def test_a_page_in_the_place_of_an_answer_is_an_error_that_says_what_came(
 
 
 @pytest.mark.parametrize("page", [PAGE, UNTIDY, OTHER_XML, Answer(202)])
-def test_a_page_does_not_pass_for_the_delete_of_one_key(page: Answer) -> None:
+def test_html_page_is_not_accepted_as_delete_response(page: Answer) -> None:
     with pytest.raises(StoreUnavailable, match="is not from S3: got"):
         Stub(page).store().delete(["key"])
 
 
-def test_a_part_of_an_object_does_not_pass_for_the_object() -> None:
+def test_partial_content_is_not_accepted_as_the_object() -> None:
     with pytest.raises(StoreUnavailable, match="status 206"):
         Stub(Answer(206, b"{}", {"ETag": '"1"'})).store().get("key")
 
@@ -120,14 +118,14 @@ def test_times_of_a_listing_may_have_any_format(text: str) -> None:
 
 
 @pytest.mark.parametrize(("act", "status"), pairs(ACTS, [302, 300, 301, 303, 307, 308], "get"))
-def test_a_redirect_is_about_the_endpoint(act: str, status: int) -> None:
+def test_redirect_is_reported_as_endpoint_problem(act: str, status: int) -> None:
     stub = Stub(Answer(status, b"", {"Location": "https://login.example.test/"}))
 
     with pytest.raises(StoreMisconfigured, match="in another region or behind another endpoint"):
         ACTS[act](stub.store())
 
 
-def test_a_redirect_of_one_write_leaves_the_answers_to_the_others() -> None:
+def test_redirect_of_one_write_does_not_fail_the_others() -> None:
     stub = Stub(written('"1"'), Answer(307), written('"3"'))
     changes = [Change(key, b"", None, begun=stub.clock.monotonic()) for key in "abc"]
 
@@ -163,7 +161,7 @@ def test_a_409_that_is_no_race_is_refused_at_once(act: str, code: str) -> None:
     ("status", "code"),
     [(507, "507"), (403, "QuotaExceeded"), (507, "XMinioStorageFull"), (400, "QuotaExceededError")],
 )
-def test_a_store_that_is_full_is_not_about_credentials(status: int, code: str) -> None:
+def test_full_store_is_not_reported_as_credentials_error(status: int, code: str) -> None:
     stub = Stub(error(status, code))
 
     with pytest.raises(StoreUnavailable, match="is full") as caught:
@@ -182,7 +180,7 @@ def test_an_error_has_the_code_of_the_store(act: str) -> None:
     assert caught.value.code == "InternalError"
 
 
-def test_an_object_in_an_archive_is_refused_by_itself() -> None:
+def test_archived_object_raises_store_refused() -> None:
     with pytest.raises(StoreRefused) as caught:
         Stub(error(403, "InvalidObjectState")).store().get("key")
 
@@ -190,7 +188,7 @@ def test_an_object_in_an_archive_is_refused_by_itself() -> None:
 
 
 @pytest.mark.parametrize(("asked", "waited"), [("3", 3.0), ("0.1", 0.1), ("Tue, 1 Dec 2026", 0.1)])
-def test_a_store_that_asks_to_be_left_alone_for_a_while_is(asked: str, waited: float) -> None:
+def test_retry_after_header_is_honoured(asked: str, waited: float) -> None:
     busy = error(503, "SlowDown", **{"Retry-After": asked})
     stub = Stub(busy, listing())
 
@@ -200,7 +198,7 @@ def test_a_store_that_asks_to_be_left_alone_for_a_while_is(asked: str, waited: f
     assert waited <= slept < waited + 0.2
 
 
-def test_nobody_waits_for_a_store_that_asks_to_be_left_alone_for_an_hour() -> None:
+def test_hour_long_retry_after_is_not_waited_for() -> None:
     stub = Stub(error(503, "SlowDown", **{"Retry-After": "3600"}))
 
     with pytest.raises(StoreUnavailable):
@@ -251,7 +249,7 @@ def test_a_date_that_comes_late_is_used() -> None:
 
 
 @pytest.mark.parametrize("seconds", [0.0, 4.0], ids=["quick answers", "slow answers"])
-def test_once_an_answer_has_given_the_time_nothing_asks_or_raises(seconds: float) -> None:
+def test_known_store_time_needs_no_further_requests(seconds: float) -> None:
     stub = Stub(listing(), ConnectTimeoutError(endpoint_url=ENDPOINT))
     stub.seconds_per_answer = seconds
     store = stub.store()

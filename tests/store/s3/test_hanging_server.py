@@ -130,7 +130,7 @@ def test_a_server_that_answers_once_leaves_the_submit_unclear_in_time() -> None:
     assert isinstance(error, SubmitUnclear)
 
 
-def test_submits_that_travel_together_each_end_in_time() -> None:
+def test_coalesced_submits_each_give_up_in_time() -> None:
     with queue_on(answers=1, coalesce=True) as queue:
         queue.now()
         errors = submit_on_threads(queue, 8)

@@ -37,7 +37,7 @@ def change(store: S3Store, *, key: str = "batch", drop: tuple[str, ...] = ()) ->
 # What is sent
 
 
-def test_a_write_expects_no_go_ahead_and_carries_no_checksum() -> None:
+def test_put_sends_no_expect_or_checksum_header() -> None:
     stub = Stub(written())
 
     stub.store().put("key", b"body", if_absent=True)
@@ -77,7 +77,7 @@ def test_each_request_that_is_sent_is_counted() -> None:
     assert seen == ["list", "list", "get", "delete", "put", "put"]
 
 
-def test_asking_for_the_time_needs_no_right_but_to_read() -> None:
+def test_getting_store_time_needs_only_read_permission() -> None:
     seen: list[str] = []
 
     Stub(error(404, "NoSuchKey")).store(on_request=seen.append).now()
@@ -95,7 +95,7 @@ def test_keys_are_under_the_prefix_in_the_bucket_and_not_outside_it(moto: S3Serv
     assert moto.store("queues/mail").list("") == []
 
 
-def test_two_prefixes_in_one_bucket_are_strangers(moto: S3Server) -> None:
+def test_two_prefixes_in_one_bucket_are_isolated(moto: S3Server) -> None:
     one, other = moto.store(), moto.store()
 
     one.put("key", b"one")
@@ -191,7 +191,7 @@ def test_a_write_that_is_dropped_on_the_way_is_unclear_and_not_stored(
     store.close()
 
 
-def test_a_write_whose_sender_died_behind_the_head_leaves_the_object_as_it_was(
+def test_put_cut_off_after_headers_leaves_object_unchanged(
     seaweed: S3Server, proxy_for: Callable[[S3Server], Proxy]
 ) -> None:
     proxy = proxy_for(seaweed)
@@ -210,7 +210,7 @@ def test_a_write_whose_sender_died_behind_the_head_leaves_the_object_as_it_was(
 
 
 @pytest.mark.parametrize("method", ["GET", "PUT", "POST"])
-def test_what_can_be_done_twice_survives_a_dropped_answer(
+def test_idempotent_requests_survive_a_dropped_response(
     method: str, moto: S3Server, proxy_for: Callable[[S3Server], Proxy]
 ) -> None:
     proxy = proxy_for(moto)
@@ -230,7 +230,7 @@ def test_what_can_be_done_twice_survives_a_dropped_answer(
 # Dropped entries
 
 
-def test_what_commits_drop_is_deleted_in_bulk_after_five_seconds() -> None:
+def test_dropped_entries_are_bulk_deleted_after_five_seconds() -> None:
     stub = Stub(written(), written(), written(), DELETED)
     store = stub.store()
 
@@ -246,7 +246,7 @@ def test_what_commits_drop_is_deleted_in_bulk_after_five_seconds() -> None:
     assert stub.requests[-1].body.count(b"<Key>") == 4
 
 
-def test_a_listing_has_what_is_due_deleted_first() -> None:
+def test_list_first_flushes_due_deletes() -> None:
     stub = Stub(written(), DELETED, listing())
     store = stub.store()
 
@@ -275,7 +275,7 @@ def test_more_than_a_thousand_keys_are_deleted_with_several_requests() -> None:
 
 
 @pytest.mark.parametrize("act", ["flush", "close"])
-def test_flush_and_close_delete_what_was_dropped(act: str) -> None:
+def test_flush_and_close_delete_dropped_entries(act: str) -> None:
     stub = Stub(written(), DELETED)
     store = stub.store()
     store.commit(change(store, drop=("entry",)))
@@ -315,7 +315,7 @@ def test_a_commit_does_not_fail_because_its_drops_can_not_be_deleted() -> None:
     assert stub.operations[-1] == "DeleteObject"
 
 
-def test_a_commit_that_is_lost_drops_nothing() -> None:
+def test_conflicting_commit_deletes_no_entries() -> None:
     stub = Stub(error(412, "PreconditionFailed"))
     store = stub.store()
 
@@ -336,7 +336,7 @@ def dated(when: datetime, status: int = 200, code: str = "") -> Answer:
     )
 
 
-def test_the_time_is_that_of_the_answers_and_costs_no_request() -> None:
+def test_store_time_comes_from_responses_without_extra_request() -> None:
     ahead = START + timedelta(days=3)
     stub = Stub(dated(ahead))
     store = stub.store()
@@ -369,7 +369,7 @@ def test_threads_that_ask_for_the_time_at_once_send_one_request(moto: S3Server) 
     store.close()
 
 
-def test_errors_tell_the_time_too() -> None:
+def test_error_responses_also_set_store_time() -> None:
     ahead = START + timedelta(days=3)
     stub = Stub(dated(ahead, 412, "PreconditionFailed"))
     store = stub.store()
@@ -379,13 +379,13 @@ def test_errors_tell_the_time_too() -> None:
     assert len(stub.requests) == 1
 
 
-def test_an_answer_with_an_odd_date_is_taken_all_the_same() -> None:
+def test_response_with_invalid_date_is_accepted() -> None:
     odd = Answer(200, b"", {"ETag": '"1"', "Date": "tomorrow"})
 
     assert Stub(odd).store().put("key", b"") == '"1"'
 
 
-def test_a_machine_whose_clock_the_store_refuses_is_told_to_set_it() -> None:
+def test_clock_skew_error_advises_setting_the_clock() -> None:
     stub = Stub(dated(datetime.now(UTC), 403, "RequestTimeTooSkewed"))
 
     with pytest.raises(StoreAccessDenied, match="Set the clock"):
@@ -397,7 +397,7 @@ def test_a_machine_whose_clock_the_store_refuses_is_told_to_set_it() -> None:
 # The client
 
 
-def test_timeouts_are_shorter_than_a_lease_can_bear() -> None:
+def test_client_has_short_timeouts_and_no_boto_retries() -> None:
     stub = Stub(written())
     store = stub.store()
     store.put("key", b"")
@@ -425,7 +425,7 @@ def test_a_client_that_is_handed_in_is_the_one_that_is_used(moto: S3Server) -> N
     mine.close()
 
 
-def test_what_the_caller_does_with_its_own_client_is_not_counted(moto: S3Server) -> None:
+def test_callers_own_requests_on_shared_client_are_not_counted(moto: S3Server) -> None:
     mine = moto.client()
     seen: list[str] = []
     store = S3Store(moto.bucket, "mine", client=mine, on_request=seen.append)
@@ -440,7 +440,7 @@ def test_what_the_caller_does_with_its_own_client_is_not_counted(moto: S3Server)
 
 
 @pytest.mark.long
-def test_a_store_that_is_let_go_leaves_nothing_on_the_client_of_the_caller(moto: S3Server) -> None:
+def test_garbage_collected_store_unhooks_callers_client(moto: S3Server) -> None:
     mine = moto.client()
     store = S3Store(moto.bucket, "mine", client=mine)
     store.put("key", b"body")

@@ -154,7 +154,7 @@ def test_a_store_that_fails_until_the_deadline_takes_few_clients(stub, limit, cl
 
 
 @pytest.mark.parametrize("number", [1, 2, 3])
-def test_a_few_keys_are_deleted_without_the_request_after_which_aws_hangs_up(stub, number):
+def test_few_keys_are_deleted_singly_instead_of_in_bulk(stub, number):
     stub.store().delete(f"key/{n}" for n in range(number))
 
     assert stub.operations == ["DeleteObject"] * number

@@ -81,7 +81,7 @@ ASKED: dict[str, tuple[Callable[[S3Store], Any], str, bytes]] = {
 
 @pytest.mark.parametrize("framed", [measured, pytest.param(chunked, marks=pytest.mark.long)])
 @pytest.mark.parametrize("asked", ASKED)
-def test_an_answer_that_is_cut_short_at_any_byte_is_asked_for_again(
+def test_response_truncated_at_any_byte_is_retried(
     asked: str, framed: Callable[[str, bytes], bytes]
 ) -> None:
     act, status, body = ASKED[asked]

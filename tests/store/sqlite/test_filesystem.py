@@ -38,12 +38,12 @@ def _mounts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     ],
 )
 @pytest.mark.no_wine
-def test_the_nearest_mount_above_a_path_counts(path: str, kind: str) -> None:
+def test_filesystem_type_comes_from_nearest_mount(path: str, kind: str) -> None:
     assert filesystem_of(Path(path)) == kind
 
 
 @pytest.mark.no_wine
-def test_a_link_counts_where_it_leads(tmp_path: Path) -> None:
+def test_symlink_uses_filesystem_of_its_target(tmp_path: Path) -> None:
     link = tmp_path / "link"
     link.symlink_to("/srv/shared")
 
@@ -51,14 +51,14 @@ def test_a_link_counts_where_it_leads(tmp_path: Path) -> None:
 
 
 @pytest.mark.no_wine
-def test_a_link_that_leads_to_itself_leads_nowhere(tmp_path: Path) -> None:
+def test_symlink_loop_uses_filesystem_of_the_link(tmp_path: Path) -> None:
     link = tmp_path / "link"
     link.symlink_to(link)
 
     assert filesystem_of(link) == "ext4"
 
 
-def test_a_machine_that_does_not_tell_is_not_asked_further(tmp_path: Path) -> None:
+def test_filesystem_is_unknown_without_mount_table(tmp_path: Path) -> None:
     (tmp_path / "mounts").unlink()
 
     assert filesystem_of(tmp_path) is None

@@ -71,7 +71,7 @@ def test_errors_end_as_in_a_thread(
 
 
 @pytest.mark.long
-def test_middleware_and_submits(queue: Queue, worker: Worker) -> None:
+def test_child_runs_middleware_and_can_submit_tasks(queue: Queue, worker: Worker) -> None:
     worker.middleware(app.set_tenant)
     task = app.chain.using(headers={"tenant": "north"}).submit()
     with at_work(worker):

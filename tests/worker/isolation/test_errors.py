@@ -18,7 +18,9 @@ def work(worker: Worker, is_isolated: bool) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("is_isolated", [False, True])
-def test_classes_that_pickle_cannot_carry(queue: Queue, is_isolated: bool) -> None:
+def test_unpicklable_exceptions_behave_the_same_in_child_and_thread(
+    queue: Queue, is_isolated: bool
+) -> None:
     worker, seen = Worker(queue, errors.tasks, threads=1), {}
     worker.task("late", isolate=True, give_up_on=errors.HOPELESS)(errors.throw)
     worker.on_error(lambda task, error: seen.update({task.id: error}))

@@ -44,7 +44,7 @@ def _impatient(monkeypatch: pytest.MonkeyPatch) -> None:
         pytest.param("return", None, marks=pytest.mark.long),
     ],
 )
-def test_a_handler_costs_only_its_attempt(
+def test_hung_or_crashed_handler_costs_only_its_attempt(
     queue: Queue, worker: Worker, how: str, error: str | None
 ) -> None:
     task = app.misbehave.using(timeout_seconds=1 if error == "timeout" else 60).submit(how)

@@ -56,7 +56,7 @@ def look_and_meddle(input):
 """
 
 
-def test_every_attempt_starts_alike(
+def test_every_attempt_starts_with_the_same_process_state(
     queue: Queue, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("PYTHONUNBUFFERED", raising=False)

@@ -39,7 +39,7 @@ if __name__ == "__main__":
 @pytest.mark.parametrize(
     "command", ["shop/jobs.py", pytest.param("-m shop.jobs", marks=pytest.mark.long)]
 )
-def test_a_script(queue: Queue, tmp_path: Path, command: str) -> None:
+def test_child_finds_handlers_of_a_script(queue: Queue, tmp_path: Path, command: str) -> None:
     (tmp_path / "shop").mkdir()
     (tmp_path / "shop/jobs.py").write_text(SCRIPT)
     assert "in __mp_main__" in python(tmp_path, command)
@@ -139,7 +139,7 @@ if __name__ == "__main__":
 
 
 @pytest.mark.parametrize("command", ["shop.py", "-m flask --app shop buquet worker --burst"])
-def test_a_flask_app(queue: Queue, tmp_path: Path, command: str) -> None:
+def test_child_finds_handlers_of_a_flask_app(queue: Queue, tmp_path: Path, command: str) -> None:
     (tmp_path / "shop.py").write_text(FLASK_APP)
     task = queue.submit("job")
     python(tmp_path, command)
@@ -197,7 +197,7 @@ call_command("buquet_worker", burst=True, threads=1)
         "-m django buquet worker --burst --threads 1 --processes 1",
     ],
 )
-def test_a_django_site(
+def test_child_finds_handlers_of_a_django_site(
     queue: Queue, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: str
 ) -> None:
     (tmp_path / "shop").mkdir()

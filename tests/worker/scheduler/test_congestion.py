@@ -31,7 +31,7 @@ def after_claims(load, durations):
         pytest.param([4] * 7, 1, id="overloaded from the start"),
     ],
 )
-def test_window_after_claims(load, durations, window):
+def test_congestion_window_follows_claim_latency(load, durations, window):
     assert after_claims(load, durations).window() == window
 
 

@@ -106,7 +106,7 @@ def public_methods(subject):
     return {name for name, member in members if callable(member) and not name.startswith("_")}
 
 
-def test_nothing_else_touches_its_state():
+def test_only_the_scheduler_touches_scheduler_state():
     """import-linter keeps its parts private, but does not see attributes."""
     scheduler = Driver().scheduler
     parts = {name: part for name, part in vars(scheduler).items() if not name.startswith("_")}

@@ -95,7 +95,7 @@ def test_tasks_that_take_no_time_still_take_turns():
     assert worker_with("aaaabbbb").run(6, 0) == "ababab"
 
 
-def test_a_new_tenant_is_owed_nothing():
+def test_new_tenant_starts_without_time_credit():
     worker = worker_with("c")
     worker.run(1)
     worker.add("cc", "single")
@@ -107,7 +107,7 @@ def test_a_new_tenant_is_owed_nothing():
     assert worker.run(6).count("a") == 3
 
 
-def test_a_tenant_is_owed_half_a_minute_at_most():
+def test_tenant_time_credit_is_capped_at_30_seconds():
     worker = worker_with("-" + "a" * 30)
     worker.run(20, 9)
     worker.add("-" * 10)
@@ -115,7 +115,7 @@ def test_a_tenant_is_owed_half_a_minute_at_most():
     assert worker.run(6, 9) == "-----a"  # 30 s, and the last 9 s of the other
 
 
-def test_a_tenant_owes_half_a_minute_at_most():
+def test_tenant_time_debt_is_capped_at_30_seconds():
     worker = worker_with("a" * 10, threads=8)
     for claim in [worker.start() for _ in range(8)]:
         worker.end(claim, 3600)
@@ -134,7 +134,7 @@ def test_a_tenant_owes_half_a_minute_at_most():
         ("b", [None], 20),
     ],
 )
-def test_a_slow_task_costs_about_two_of_those_that_others_are_running(names, ages, turns):
+def test_slow_task_is_charged_as_about_two_tasks_of_other_tenants(names, ages, turns):
     worker = worker_with("aa" + "b" * 25)
     others = [Claim(cached_task("plain"), 0, tenant=name * 8) for name in names]
     for claim, age in zip(others, ages, strict=True):
@@ -157,7 +157,7 @@ def test_a_slow_task_costs_little_although_the_other_thread_is_between_two_tasks
     assert worker.run(1) == "a"
 
 
-def test_a_tenant_gains_no_time_by_mixing_kinds():
+def test_tenant_gains_no_time_by_mixing_task_types():
     worker = worker_with("b" * 20)
     for kind in ["plain", "report"] * 10:
         worker.add("a", kind)
@@ -165,7 +165,7 @@ def test_a_tenant_gains_no_time_by_mixing_kinds():
     assert worker.run(24).count("a") <= 13
 
 
-def test_a_report_costs_mails_that_have_run_one_turn():
+def test_slow_type_costs_tenants_active_fast_type_one_turn():
     worker = worker_with("ab")
     worker.run(2)
     worker.add("a", "report")
@@ -175,7 +175,7 @@ def test_a_report_costs_mails_that_have_run_one_turn():
     assert worker.run(7).count("a") == 3
 
 
-def test_a_report_costs_the_mails_of_its_tenant_nothing():
+def test_slow_type_is_not_charged_to_tenants_new_fast_type():
     worker = worker_with("a", "report")
     worker.add("ab" * 10)
     worker.run(1, 25)
@@ -184,7 +184,7 @@ def test_a_report_costs_the_mails_of_its_tenant_nothing():
 
 
 @pytest.mark.parametrize("options", [{"priority": 1}, {"ttl": 5}])
-def test_tasks_that_pass_the_round_robin_cancel_no_debt(options):
+def test_tasks_that_bypass_round_robin_do_not_clear_tenant_debt(options):
     worker = worker_with("ab" * 20)
     worker.run(2, a=20)
     worker.add("c" * 6, **options)
@@ -192,7 +192,7 @@ def test_tasks_that_pass_the_round_robin_cancel_no_debt(options):
     assert "a" not in worker.run(20, c=30)
 
 
-def test_tasks_at_risk_cost_their_tenant_nothing():
+def test_near_deadline_tasks_are_not_charged_to_their_tenant():
     worker = worker_with("ab" * 10)
     worker.run(2, 0)
     worker.add("aaa", ttl=5)
@@ -201,7 +201,7 @@ def test_tasks_at_risk_cost_their_tenant_nothing():
     assert worker.run(4, 0) == "abab"
 
 
-def test_under_a_spent_rate_tenants_get_equal_starts():
+def test_tenants_get_equal_starts_under_exhausted_rate_limit():
     worker = worker_with("ab" * 10, "slow")
     names = ""
     for minute in range(6):
@@ -263,7 +263,7 @@ def test_under_a_concurrency_limit_tenants_get_equal_time():
 
 
 @pytest.mark.parametrize(("threads", "names"), [(3, "abcc"), (4, "abca")])
-def test_a_lone_claim_counts_only_on_few_threads(threads, names):
+def test_single_running_task_demotes_tenant_only_with_few_threads(threads, names):
     worker = worker_with("abc" * 5, threads=threads)
     claims = [worker.start() for _ in range(3)]
     worker.end(claims[2], 1)
@@ -279,7 +279,7 @@ def test_only_one_tenant_gets_a_second_thread_before_another_has_one():
     assert [name_of(worker.start()) for _ in range(2)] == ["a", "c"]
 
 
-def test_tasks_without_fair_do_not_make_a_lone_claim_count():
+def test_tasks_without_fair_do_not_demote_tenant_with_one_running_task():
     worker = worker_with("--", threads=8)
     worker.start(), worker.start()
     worker.add("ab" * 3)
@@ -319,7 +319,7 @@ def worker_with_a_peer():
     return worker
 
 
-def test_new_tenants_of_a_peer_that_came_together_go_as_their_batches_would():
+def test_simultaneous_new_tenants_of_a_peer_run_in_batch_order():
     worker = worker_with_a_peer()
     worker.add("135")  # the first and the last batch are in this worker's share
 
@@ -408,13 +408,13 @@ PLANTED_FAULTS = [
         "debts have no bound",
         f"{ROUND_ROBIN}.MAX_LAG_SECONDS",
         math.inf,
-        test_a_tenant_owes_half_a_minute_at_most,
+        test_tenant_time_debt_is_capped_at_30_seconds,
     ),
     caught(
         "starts of a rate go by thread time",
         f"{RULES}.rate_spacing",
         returns(0),
-        test_under_a_spent_rate_tenants_get_equal_starts,
+        test_tenants_get_equal_starts_under_exhausted_rate_limit,
     ),
 ]
 

@@ -6,7 +6,7 @@ from buquet.worker.scheduler.backlog import table
 from tests.worker.scheduler.driver import NOW, Driver
 
 
-def test_the_waiting_lane_is_refilled_when_an_entry_beyond_its_cut_may_start(
+def test_waiting_lane_is_refilled_when_an_evicted_entry_can_start(
     monkeypatch,
 ):
     monkeypatch.setattr(table, "MAX_CANDIDATES", 10)

@@ -27,7 +27,7 @@ from tests.worker.scheduler.driver import Driver, task
         ([{"kind": "hourly", "labels": ",l=a", "ttl": -1}, {}], [1, 0]),
     ],
 )
-def test_the_order(entries, order):
+def test_batches_are_chosen_in_scheduling_order(entries, order):
     driver = Driver(("pause", "paused"), ("claim", "hourly", "a"))
     for each in entries:
         driver.submit(**each)
@@ -53,7 +53,7 @@ def test_a_lower_priority_waits_for_a_refill_although_a_pause_ends_meanwhile(mon
 
 
 @pytest.mark.parametrize("taken", [1, 2, 3])
-def test_a_lower_priority_waits_for_a_refill_after_hints_have_shortened_a_lane(monkeypatch, taken):
+def test_lower_priority_waits_for_refill_after_peer_claims_higher_ones(monkeypatch, taken):
     monkeypatch.setattr(table, "MAX_CANDIDATES", 4)
     driver = Driver()
     for priority in [1, 1, 1, 1, 0]:

@@ -11,9 +11,7 @@ from tests.worker.scheduler.driver import NOW, Driver, task
 
 @pytest.mark.parametrize(("kind", "key"), [("plain", ""), ("single", ""), ("locked", "a")])
 @pytest.mark.parametrize(("priority", "claims"), [(0, 1), (100, 0)])
-def test_a_result_passes_its_slot_on_within_the_batch_only_if_that_is_first(
-    kind, key, priority, claims
-):
+def test_freed_slot_stays_in_batch_only_if_batch_is_next_in_order(kind, key, priority, claims):
     labels = key and f",l={key}"
     driver = Driver(
         ("claim", kind, key),
