@@ -145,8 +145,8 @@ class Queue:
 
         Your function receives a `Submission`. It must either return a context manager or yield
         once, as with `contextlib.contextmanager`. Any headers that it adds are stored with the
-        tasks, where the worker's middleware can read them. If it raises an exception, nothing is
-        submitted. You can use this method as a decorator.
+        tasks, where the worker's middleware can read them. If it raises an exception before it
+        yields, nothing is submitted. You can use this method as a decorator.
         """
         return register_middleware(surround, self.intake.middleware)
 
@@ -272,7 +272,8 @@ class Queue:
         Raises:
             SubmitManyError: if the store fails. Its `stored` attribute lists the stored tasks that
                 were not yielded.
-            TypeError: if you pass an unknown option. This is raised before you start iterating.
+            TypeError: if you pass an unknown option. Keyword options are checked immediately, and
+                each task's own options while you iterate.
             InvalidOptions: for the same reasons as in `submit`.
             InvalidPayload: for the same reasons as in `submit`.
         """
@@ -386,8 +387,8 @@ class Queue:
     ) -> Task | tuple[Task, ...]:
         """Wait for one or more tasks to finish.
 
-        If you pass one id, you get the task. If you pass several, you get a tuple of tasks in the
-        same order.
+        If you pass one id, you get the task. If you pass an iterable of ids, you get a tuple of
+        tasks in the same order.
 
         Args:
             task_ids: a task id, or an iterable of ids.
@@ -509,8 +510,8 @@ class Queue:
 
         Raises:
             TaskNotFound: if no task has this id.
-            CannotReplay: if the task is neither failed nor cancelled, or if its deadline has passed
-                and you don't pass a new deadline.
+            CannotReplay: if the task is neither failed nor cancelled, if its input is forgotten, or
+                if its deadline has passed and you don't pass a new deadline.
             InvalidOptions: if the new deadline is not valid.
         """
         if not dependents:
@@ -599,7 +600,7 @@ class Queue:
                 `status="expired"`.
             batch_size: the maximum number of tasks in one write.
             archive: whether to archive the originals even when you select them by id.
-            by: the author to record in each task's history.
+            by: the author to record in the history of each archived original.
             **options: `SubmitOptions` for the copies, and `Filters`. Unless you pass `status`, the
                 filters match failed, cancelled and expired tasks.
 
@@ -725,8 +726,8 @@ class Queue:
         function, pass its dotted path as `task_type`.
 
         A new pause never shortens an existing pause, and a duration of 0 or less has no effect. If
-        an existing pause ends within a second of the new one, buquet keeps the existing pause, so
-        that handlers that hit the same error don't each cause a write.
+        an existing pause ends within a second of the new one (less for short pauses), buquet keeps
+        the existing pause, so that handlers that hit the same error don't each cause a write.
 
         Workers on version 0.3 or earlier ignore pauses of named queues.
 

@@ -38,7 +38,7 @@ class Registry(HookDecorators):
 
     You don't need a queue to declare tasks, so your web code can import them without opening a
     connection. To run the tasks, pass the registry to a worker, as in `Worker(queue, tasks)`. The
-    worker also binds the registry to its queue, unless you have already called `bind`.
+    worker also binds the registry to its queue, unless the registry already has one (see `bind`).
 
     A registry has the same hooks and middleware as a worker, but they apply only to the registry's
     own functions. Use `include` to add the functions of another registry.

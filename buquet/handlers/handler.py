@@ -39,9 +39,9 @@ ExceptionClasses = type[BaseException] | Iterable[type[BaseException]]
 class HandlerOptions(SubmitOptions, total=False):
     """The options of `Registry.task` and `Worker.task`, which apply to all tasks of a type.
 
-    You can also pass any of the `SubmitOptions`, as defaults for the tasks that this process
-    submits. A `timeout_seconds` that you set here is not stored with each task. Instead, workers
-    use the value in their own code.
+    You can also pass `SubmitOptions` other than `depends_on`, as defaults for the tasks that this
+    process submits. A `timeout_seconds` that you set here is not stored with each task. Instead,
+    workers use the value in their own code.
     """
 
     aliases: Iterable[str]
@@ -64,7 +64,8 @@ class HandlerOptions(SubmitOptions, total=False):
     forget_output: bool
     """Whether to store None instead of the function's return value."""
     retry_on: ExceptionClasses | None
-    """The exception class or classes to retry. Any other exception fails the task immediately."""
+    """The exception class or classes to retry. Other errors fail the task immediately, except for
+    `RetryableError`."""
     give_up_on: ExceptionClasses | None
     """The exception class or classes that fail the task immediately, without a retry."""
     input_schema: type | Validator | None

@@ -96,7 +96,7 @@ class SubmitOptions(CommonOptions, total=False):
     `Queue.submit_stream`, `Queue.resubmit` and `Queue.resubmit_many`.
 
     A duration is a number of seconds or a `timedelta`, and a naive datetime means local time. To
-    remove a default, such as a function's deadline, pass None (see docs/tasks.md).
+    remove a default deadline, delay or unique key, pass None (see docs/tasks.md).
     """
 
     queue_name: str | None

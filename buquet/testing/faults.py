@@ -43,8 +43,8 @@ class FaultyStore(Store):
     """Wraps a store so that your test can make chosen calls fail.
 
     Calls are numbered from 1, and each step of a commit counts as a separate call. Reading the
-    time, `flush`, `close` and doorbell requests depend on timing, so they aren't counted. After a
-    simulated crash, every further call raises `Crash` too, as if the process were dead.
+    time, `flush` and `close` aren't counted. Nor are doorbell requests, which depend on timing.
+    After a simulated crash, every further call raises `Crash` too, as if the process were dead.
 
     Example:
         >>> from buquet.store import MemoryStore

@@ -71,7 +71,7 @@ a worker that they started there would have children of its own, without end."""
 class Worker(HookDecorators):
     """Runs a queue's tasks on threads in this process.
 
-    Tasks run at least once, so a task may run more than once. If a worker dies, or can't reach the
+    A task may run more than once (at-least-once delivery). If a worker dies, or can't reach the
     store for longer than its lease, another worker takes over its tasks.
 
     Args:

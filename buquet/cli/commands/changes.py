@@ -70,7 +70,7 @@ def cancel(
 ) -> None:
     """Cancel pending tasks, and ask running tasks to stop.
 
-    A running task stops only if its handler honours the request.
+    A running task's handler may ignore the request, unless it has isolate=True.
 
     Example: buquet cancel --type 'shop.*' --dry-run
     """

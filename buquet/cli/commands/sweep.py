@@ -45,7 +45,8 @@ def sweep(
 ) -> None:
     """Expire overdue tasks and recover dead workers' tasks.
 
-    This command sweeps once and exits, so you can run it from cron.
+    A task is overdue once it has missed its deadline. This command sweeps once and exits, so you
+    can run it from cron.
 
     Example: buquet sweep app.tasks:worker
     """
@@ -77,8 +78,8 @@ def sweeper(
 ) -> None:
     """Sweep repeatedly, until SIGTERM or Ctrl-C.
 
-    A sweep expires overdue tasks and recovers dead workers' tasks. Workers sweep automatically, so
-    use this command if your queue has no worker for a while.
+    A sweep expires tasks that have missed their deadline, and recovers dead workers' tasks. Workers
+    sweep automatically, so use this command if your queue has no worker for a while.
 
     Example: buquet sweeper --interval 5m
     """

@@ -87,10 +87,10 @@ class TaskContext:
     def lease_lost(self) -> bool:
         """Whether the worker has lost the task, so that the result will probably be discarded.
 
-        This happens if the lease could not be renewed, the attempt was abandoned, or the worker is
-        shutting down. Another worker may have taken over the task. The value returns to False if
-        the worker finds, after an outage, that it still holds the task and any slot in a shared
-        limit.
+        This happens if the lease could not be renewed, the attempt was abandoned, or the worker
+        requeued the task at shutdown. Another worker may have taken over the task. The value
+        returns to False if the worker finds, after an outage, that it still holds the task and any
+        slot in a shared limit.
         """
         return self._claim.lease_lost
 
