@@ -500,6 +500,9 @@ class Queue:
 
         The task keeps its id, and its counters are reset to 0.
 
+        With `dependents=True`, a new `ttl` applies to the dependents too. If such a replay is
+        interrupted, repeat it.
+
         Args:
             task_id: the id of the task.
             dependents: also replay the tasks that were cancelled because they depend on this task.
@@ -565,6 +568,8 @@ class Queue:
 
         The deadline, due time and unique key are not copied, so pass them again if you need them.
         If a schedule created the original, the copy keeps its `scheduled_for`.
+
+        The copy keeps the original's dependencies, unless you pass `depends_on`.
 
         Raises:
             TaskNotFound: if no task has this id.
@@ -641,6 +646,8 @@ class Queue:
 
     def archive(self, task_id: str, *, by: str | None = None) -> Task:
         """Archive a finished task, which removes it from the lists of failed and expired tasks.
+
+        Archiving doesn't report a final status to hooks, logs or metrics.
 
         Raises:
             TaskNotFound: if no task has this id.
@@ -731,6 +738,8 @@ class Queue:
 
         Workers on version 0.3 or earlier ignore pauses of named queues.
 
+        If a handler pauses a type, its own worker obeys immediately, and logs the pause as INFO.
+
         Raises:
             InvalidOptions: if the task type or queue name is invalid, if you pass both, or if
                 `duration` is invalid or looks like a Unix timestamp.
@@ -813,6 +822,9 @@ class Queue:
         Tasks keep their ids and unique keys. The source queue is only read, so it can stay in use.
         The copy includes every task that was stored before the call began. If you copy again, only
         the changes are transferred, and changes made in the target are never undone.
+
+        If both queues have changed the same pause, the longer pause wins. A pause with a duration
+        ends at the same time in both queues.
 
         Args:
             target: the queue to write to.

@@ -47,7 +47,17 @@ class HandlerOptions(SubmitOptions, total=False):
     aliases: Iterable[str]
     """Former names of the task type. The handler also runs tasks stored under these names."""
     other_queues: Iterable[str] | None
-    """The named queues that a call may choose instead of the function's own."""
+    """The named queues that a call may choose instead of the function's own.
+
+    A task stays in the chosen queue when it is retried, replayed or resubmitted. Schedules and
+    `buquet submit` use the function's own queue.
+
+    The function's options, limits, hooks, unique keys, pauses and metrics cover all its queues. An
+    unfinished unique task therefore stays in its queue, even if a later call chooses another.
+
+    To identify a task's function, use `task.name`, because `task.task_type` includes the chosen
+    queue, as in `notify:::bulk`.
+    """
     concurrency: int | None
     """How many tasks of this type each process may run at the same time."""
     rate: str | None
@@ -58,9 +68,20 @@ class HandlerOptions(SubmitOptions, total=False):
     fair: bool | str | Callable[..., object] | None
     """Makes tenants take turns, so that one tenant's backlog doesn't hold up the others. Pass the
     name of the argument that identifies the tenant, or a function of the arguments. True treats the
-    whole task type as one tenant."""
+    whole task type as one tenant.
+
+    If your default `fair` names an argument that a function lacks, give that function its own
+    `fair`, such as True or False.
+
+    `submit_many` writes a separate batch for each tenant.
+    """
     isolate: bool
-    """Whether attempts run in a child process, which can be killed."""
+    """Whether attempts run in a child process, which can be killed.
+
+    If the handler raises an exception there, `retry_on`, `give_up_on` and `on_error` get a copy,
+    with the traceback as text in `__cause__`. Attributes that can't be pickled become None. An
+    exception class that exists only in the child is rebuilt from its name and bases.
+    """
     forget_output: bool
     """Whether to store None instead of the function's return value."""
     retry_on: ExceptionClasses | None

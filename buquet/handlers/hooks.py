@@ -55,6 +55,9 @@ class HookDecorators:
     def on_startup(self, hook: Function) -> Function:
         """Register a hook that runs before the worker starts. An exception in it ends the run.
 
+        If `--queue-name` or `--types` excludes all of a registry's own and included functions, the
+        worker skips that registry's `on_startup` and `on_shutdown` hooks.
+
         Raises:
             ConfigurationError: if the hook isn't a plain function, or takes the wrong arguments.
                 This applies to all hooks.
@@ -62,7 +65,11 @@ class HookDecorators:
         return register(hook, self._task_hooks.startup)
 
     def on_shutdown(self, hook: Function) -> Function:
-        """Register a hook that runs after the worker has stopped."""
+        """Register a hook that runs after the worker has stopped.
+
+        An isolated handler's child process gets three seconds for this hook, or one second if the
+        process is being replaced. A killed child skips the hook.
+        """
         return register(hook, self._task_hooks.shutdown)
 
     def middleware(self, surround: Function) -> Function:
@@ -88,7 +95,12 @@ class HookDecorators:
         return register(hook, self._task_hooks.success, "task")
 
     def on_error(self, hook: Function) -> Function:
-        """Register a hook that receives the task and the exception of each failed attempt."""
+        """Register a hook that receives the task and the exception of each failed attempt.
+
+        If the attempt finishes the task, this hook runs before the final status's hook, such as
+        `on_failed`. It isn't called when a task is rescheduled, waits for newer code or loses its
+        worker.
+        """
         return register(hook, self._task_hooks.error, "task", "exception")
 
     def on_retry(self, hook: Function) -> Function:

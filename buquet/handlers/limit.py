@@ -55,7 +55,14 @@ class Limit:
     per: str | Callable[..., object] | None = field(default=None, kw_only=True)
     """Applies the limit separately to each value, such as each customer. Pass the name of a task
     argument, or a function that takes task arguments by name and returns the value. For a handler
-    declared with `Worker.task`, pass a field of the input or a function of the input."""
+    declared with `Worker.task`, pass a field of the input or a function of the input.
+
+    The value may be a string, number, id, date, enum member, None, or a tuple of these. `17` and
+    `"17"` count as the same value.
+
+    A task may lack the value if it comes from a schedule, or from a producer that hasn't imported
+    the function. All such tasks are counted together.
+    """
 
     def __attrs_post_init__(self) -> None:
         """Refuse arguments that would otherwise fail only in a worker."""

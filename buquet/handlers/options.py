@@ -25,7 +25,11 @@ class Deadline(TypedDict, total=False):
 
     ttl: Duration | None
     """The deadline as a duration, counted from when the task is due. The task expires unless it
-    starts within this time."""
+    starts within this time.
+
+    For "never expire", pass None, not -1. A negative `int` is rejected, although a deadline in the
+    past is accepted.
+    """
     ttl_seconds: Duration | None
     """An alias of `ttl`."""
     expires_at: datetime | None
@@ -38,7 +42,11 @@ class InheritedOptions(TypedDict, total=False):
     timeout_seconds: Duration | None
     """How long one attempt may run. Defaults to the handler's timeout, or else 300 seconds."""
     max_retries: int
-    """How many times to retry the task after its first attempt. Defaults to 3."""
+    """How many times to retry the task after its first attempt. Defaults to 3.
+
+    With 0, a backlog of short tasks runs more slowly. Workers never claim such a task before a
+    thread is free, because a crash would use up its only attempt.
+    """
     retry_policy: RetryPolicy
     """How long to wait before each retry. See `RetryPolicy` for the default."""
     priority: int
@@ -75,7 +83,10 @@ class CommonOptions(Deadline, InheritedOptions, total=False):
     """A key that prevents duplicates. While a task with the same type and key is unfinished, no
     second task is stored. Pass True to use the input as the key."""
     unique_for: Duration | None
-    """How long the unique key stays reserved after the task finishes."""
+    """How long the unique key stays reserved after the task finishes.
+
+    If the previous task and your new call have different values, the longer value applies.
+    """
     on_conflict: OnConflict | str
     """What to do if a task with the same key has a different input: `raise` (the default),
     `return`, `replace` or `debounce`. See `OnConflict`."""
@@ -106,7 +117,13 @@ class SubmitOptions(CommonOptions, total=False):
 
 
 class OnConflict(StrEnum):
-    """What happens when you submit a unique task whose key is in use with a different input."""
+    """What happens when you submit a unique task whose key is in use with a different input.
+
+    While the existing task waits for its dependencies, `replace` and `debounce` raise
+    `UniqueConflict`, unless that task has `on_dependency_failure="run"`.
+
+    Replacing a task's input, even with equal input, clears its `last_progress`.
+    """
 
     RAISE = "raise"
     """Raise `UniqueConflict`."""

@@ -90,6 +90,10 @@ class Store(Protocol):
     Methods raise only `StoreError`: `StoreUnavailable` when the store does not answer,
     `StoreAccessDenied` when it refuses, `StoreUnsuitable` when it lacks a feature. A write whose
     outcome is unknown raises `StoreUnclear`; an unconditional write is retried before that.
+
+    If your storage has transactions, you can implement this interface without `BucketStore`.
+    Provide `clock`, `get`, `put`, `commit`, `delete`, `list` and `now`. The other members have
+    defaults.
     """
 
     clock: Clock

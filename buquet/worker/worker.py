@@ -202,7 +202,8 @@ class Worker(HookDecorators):
 
         The hook also receives a dead worker's task when any write through this worker's queue, such
         as a sweep, marks it as failed. That happens even if this worker isn't running. If several
-        workers share the queue, only one of them calls its hooks.
+        workers share the queue, only one of them calls its hooks, preferably a worker that handles
+        the task.
         """
         register(hook, self._task_hooks.failed, "task")
         if self._task_hooks not in self.queue.reporter.failure_hook_sets:
@@ -295,6 +296,8 @@ class Worker(HookDecorators):
 
         The call has no effect if you have already started the worker in this process, in the child
         process of an isolated handler, or while `buquet worker` is importing the calling module.
+
+        In a `multiprocessing.Process`, call `run` instead.
 
         Raises:
             BuquetError: if the worker can't start, as in `run`. Later errors are logged.

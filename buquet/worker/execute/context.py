@@ -145,6 +145,9 @@ class TaskContext:
         attempt finds the last report in `task.last_progress`. A rollback of your database does not
         undo a report, so commit each step before you report it.
 
+        An isolated handler's process sends its progress to the worker ten times per second, unless
+        C code holds the GIL, and again when the handler finishes.
+
         Args:
             fraction: how much is done, from 0 to 1. A value just outside this range is clamped.
             text: a message for people, cut off after 200 characters.
