@@ -145,8 +145,8 @@ class Queue:
 
         Your function receives a `Submission`. It must either return a context manager or yield
         once, as with `contextlib.contextmanager`. Any headers that it adds are stored with the
-        tasks, where the worker's middleware can read them. If it raises an exception, nothing is
-        submitted. You can use this method as a decorator.
+        tasks, where the worker's middleware can read them. If it raises an exception before it
+        yields, nothing is submitted. You can use this method as a decorator.
         """
         return register_middleware(surround, self.intake.middleware)
 
@@ -272,7 +272,8 @@ class Queue:
         Raises:
             SubmitManyError: if the store fails. Its `stored` attribute lists the stored tasks that
                 were not yielded.
-            TypeError: if you pass an unknown option. This is raised before you start iterating.
+            TypeError: if you pass an unknown option. Keyword options are checked immediately, and
+                each task's own options while you iterate.
             InvalidOptions: for the same reasons as in `submit`.
             InvalidPayload: for the same reasons as in `submit`.
         """
@@ -386,8 +387,8 @@ class Queue:
     ) -> Task | tuple[Task, ...]:
         """Wait for one or more tasks to finish.
 
-        If you pass one id, you get the task. If you pass several, you get a tuple of tasks in the
-        same order.
+        If you pass one id, you get the task. If you pass an iterable of ids, you get a tuple of
+        tasks in the same order.
 
         Args:
             task_ids: a task id, or an iterable of ids.
@@ -499,6 +500,9 @@ class Queue:
 
         The task keeps its id, and its counters are reset to 0.
 
+        With `dependents=True`, a new `ttl` applies to the dependents too. If such a replay is
+        interrupted, repeat it.
+
         Args:
             task_id: the id of the task.
             dependents: also replay the tasks that were cancelled because they depend on this task.
@@ -509,8 +513,8 @@ class Queue:
 
         Raises:
             TaskNotFound: if no task has this id.
-            CannotReplay: if the task is neither failed nor cancelled, or if its deadline has passed
-                and you don't pass a new deadline.
+            CannotReplay: if the task is neither failed nor cancelled, if its input is forgotten, or
+                if its deadline has passed and you don't pass a new deadline.
             InvalidOptions: if the new deadline is not valid.
         """
         if not dependents:
@@ -565,6 +569,8 @@ class Queue:
         The deadline, due time and unique key are not copied, so pass them again if you need them.
         If a schedule created the original, the copy keeps its `scheduled_for`.
 
+        The copy keeps the original's dependencies, unless you pass `depends_on`.
+
         Raises:
             TaskNotFound: if no task has this id.
             CannotResubmit: if the task has not finished.
@@ -599,7 +605,7 @@ class Queue:
                 `status="expired"`.
             batch_size: the maximum number of tasks in one write.
             archive: whether to archive the originals even when you select them by id.
-            by: the author to record in each task's history.
+            by: the author to record in the history of each archived original.
             **options: `SubmitOptions` for the copies, and `Filters`. Unless you pass `status`, the
                 filters match failed, cancelled and expired tasks.
 
@@ -640,6 +646,8 @@ class Queue:
 
     def archive(self, task_id: str, *, by: str | None = None) -> Task:
         """Archive a finished task, which removes it from the lists of failed and expired tasks.
+
+        Archiving doesn't report a final status to hooks, logs or metrics.
 
         Raises:
             TaskNotFound: if no task has this id.
@@ -725,10 +733,12 @@ class Queue:
         function, pass its dotted path as `task_type`.
 
         A new pause never shortens an existing pause, and a duration of 0 or less has no effect. If
-        an existing pause ends within a second of the new one, buquet keeps the existing pause, so
-        that handlers that hit the same error don't each cause a write.
+        an existing pause ends within a second of the new one (less for short pauses), buquet keeps
+        the existing pause, so that handlers that hit the same error don't each cause a write.
 
         Workers on version 0.3 or earlier ignore pauses of named queues.
+
+        If a handler pauses a type, its own worker obeys immediately, and logs the pause as INFO.
 
         Raises:
             InvalidOptions: if the task type or queue name is invalid, if you pass both, or if
@@ -812,6 +822,9 @@ class Queue:
         Tasks keep their ids and unique keys. The source queue is only read, so it can stay in use.
         The copy includes every task that was stored before the call began. If you copy again, only
         the changes are transferred, and changes made in the target are never undone.
+
+        If both queues have changed the same pause, the longer pause wins. A pause with a duration
+        ends at the same time in both queues.
 
         Args:
             target: the queue to write to.

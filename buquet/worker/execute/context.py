@@ -87,10 +87,10 @@ class TaskContext:
     def lease_lost(self) -> bool:
         """Whether the worker has lost the task, so that the result will probably be discarded.
 
-        This happens if the lease could not be renewed, the attempt was abandoned, or the worker is
-        shutting down. Another worker may have taken over the task. The value returns to False if
-        the worker finds, after an outage, that it still holds the task and any slot in a shared
-        limit.
+        This happens if the lease could not be renewed, the attempt was abandoned, or the worker
+        requeued the task at shutdown. Another worker may have taken over the task. The value
+        returns to False if the worker finds, after an outage, that it still holds the task and any
+        slot in a shared limit.
         """
         return self._claim.lease_lost
 
@@ -144,6 +144,9 @@ class TaskContext:
         This method doesn't wait for the store, so call it as often as you like. The task's next
         attempt finds the last report in `task.last_progress`. A rollback of your database does not
         undo a report, so commit each step before you report it.
+
+        An isolated handler's process sends its progress to the worker ten times per second, unless
+        C code holds the GIL, and again when the handler finishes.
 
         Args:
             fraction: how much is done, from 0 to 1. A value just outside this range is clamped.
