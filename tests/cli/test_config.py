@@ -54,6 +54,7 @@ def test_flags_override_environment_which_overrides_config_file(
     assert flag == ("sqlite:///flag.db", "the command line")
 
 
+@pytest.mark.long
 def test_each_option_can_be_set_in_the_environment(command: Cli, configured: Path) -> None:
     found = shown(command, env={"BUQUET_WORKER_THREADS": "9", "BUQUET_LIST_FORMAT": "jsonl"})
 
@@ -118,6 +119,7 @@ def test_queue_path_is_relative_to_config_file(
     assert list(folder.iterdir()) == []
 
 
+@pytest.mark.long
 def test_configured_list_limit_does_not_apply_to_all_or_ids(command: Cli, configured: Path) -> None:
     configured.write_text(FILE + "[tool.buquet.list]\nlimit = 1\n")
     ids = {command("submit", "-t", "a").stdout.strip() for _ in range(2)}
@@ -129,6 +131,7 @@ def test_configured_list_limit_does_not_apply_to_all_or_ids(command: Cli, config
     assert listed("--all") == listed(*ids) == ids
 
 
+@pytest.mark.long
 def test_all_config_errors_are_reported_together_with_locations(
     command: Cli, configured: Path
 ) -> None:
@@ -251,6 +254,7 @@ def test_without_a_worker_the_error_says_what_to_give(cli: Cli) -> None:
     assert "app.tasks:worker, or set app" in result.stderr
 
 
+@pytest.mark.long
 def test_settings_fit_a_terminal(environment: dict[str, str], configured: Path) -> None:
     asked = ("config", "show")
     lines = without_colours(on_terminal(environment, *asked, folder=configured.parent)).splitlines()

@@ -89,6 +89,7 @@ def test_the_tree_of_a_wide_join_or_a_long_chain_takes_few_reads() -> None:
     assert queue.inspector.tree(queue.get(join.id)).progress == "120 of 120 completed"
 
 
+@pytest.mark.long
 def test_stats_show_the_busiest_limits(cli: Cli, queue: Queue) -> None:
     worker, seen = Worker(queue, check=False), []
 

@@ -122,6 +122,7 @@ def test_inaccessible_file_is_not_treated_as_new(cli: Cli, queue: Queue, tmp_pat
     assert len(result.stderr.splitlines()) == 1
 
 
+@pytest.mark.long
 def test_a_command_runs_in_a_folder_that_this_user_may_not_see(
     cli: Cli, url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -19,6 +19,7 @@ from buquet.testing import FakeClock
 Cli = Callable[..., Any]
 
 
+@pytest.mark.long
 def test_a_function_is_filtered_and_counted_beside_its_queue(cli: Cli, queue: Queue) -> None:
     for name in ("club.mail", "club.mail", "club.sync"):
         queue.submit("django:default", {"task": name})

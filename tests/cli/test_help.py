@@ -109,6 +109,7 @@ def test_a_quiet_worker_logs_no_more_than_warnings(
     assert (result.exit_code, result.stderr, caplog.text) == (0, "", "")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("typed", "offered"),
     [("schedule en", {"enable"})],

@@ -29,6 +29,7 @@ def test_id_prefix_of_multi_task_batch_is_ambiguous(cli: Cli, queue: Queue) -> N
     assert (whole.exit_code, queue.get(tasks[0].id).status) == (0, TaskStatus.PENDING)
 
 
+@pytest.mark.long
 def test_every_id_that_the_dashboard_shows_is_accepted(cli: Cli, queue: Queue) -> None:
     tasks = queue.submit_many([("a", n) for n in range(2)])
 

@@ -172,6 +172,7 @@ def test_a_copy_of_a_copy_gets_objects_that_have_kept_their_old_times(source, cl
     assert last.get(tasks[1].id).status == "cancelled"
 
 
+@pytest.mark.long
 def test_sqlite_keeps_the_times_so_lists_are_in_order_and_pruning_goes_on(source, clock, tmp_path):
     ids = []
     for number in range(40):
@@ -479,6 +480,7 @@ def test_a_target_inside_the_source_is_refused_before_any_request(moto, ours, th
     assert requests == []
 
 
+@pytest.mark.long
 def test_a_queue_moves_through_any_store_and_back(store, tmp_path):
     with connect(path=tmp_path / "old.db") as old, connect(path=tmp_path / "new.db") as new:
         side = Side(FakeClock(), 1)

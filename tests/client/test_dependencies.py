@@ -217,6 +217,7 @@ def test_a_task_that_its_batch_lacks_is_unknown(queue):
         queue.submit("ok", depends_on=missing)
 
 
+@pytest.mark.long
 def test_cancellation_cascades_beyond_the_recursion_limit(site, queue):
     first, limit = chain(queue, 160)[0], sys.getrecursionlimit()
 
@@ -379,6 +380,7 @@ def perform(scene, last_call=0):
     return site, store, statuses
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("scene", "sweeps"),
     [

@@ -138,6 +138,7 @@ def test_a_sweep_and_a_prune_remove_what_a_crash_has_left(monkeypatch, input):
     assert not has_trace(store)
 
 
+@pytest.mark.long
 @SIZES
 def test_forgetting_and_another_queue_take_no_more_puts(moto_store, monkeypatch, input):
     queue = Queue(moto_store, doorbell=False)

@@ -405,6 +405,7 @@ def test_running_tasks_are_listed_while_they_run(queue: Queue) -> None:
     assert [each.id for each in queue.list("completed")] == [task.id]
 
 
+@pytest.mark.long
 def test_ten_expired_among_a_thousand_are_listed_in_a_dozen_calls(world: World) -> None:
     queue = world.queue()
     for number in range(99):

@@ -144,6 +144,7 @@ def test_after_an_hour_without_workers_one_missed_run_is_made_up_for() -> None:
     assert len(list(queue.list("expired"))) == 3  # they had been planned before
 
 
+@pytest.mark.long
 def test_no_run_is_missed_with_burst_workers_started_by_cron() -> None:
     world = World()
     queue = world.queue()
@@ -156,6 +157,7 @@ def test_no_run_is_missed_with_burst_workers_started_by_cron() -> None:
     assert len(list(queue.list("completed"))) == 10
 
 
+@pytest.mark.long
 def test_no_run_is_missed_though_every_worker_ends_after_a_few_tasks() -> None:
     world = World()
     queue = world.queue()

@@ -69,6 +69,7 @@ os._exit(os.waitstatus_to_exitcode(os.wait()[1]) if os.fork() else is_flushing.i
 """
 
 
+@pytest.mark.long
 @pytest.mark.no_wine
 def test_no_child_is_forked_in_the_middle_of_a_flush():
     assert subprocess.call([sys.executable, "-c", FORKS_DURING_A_FLUSH], timeout=60) == 0

@@ -37,6 +37,8 @@ from tests.contrib.django.project.outbox import outbox_installed
 from tests.contrib.django.project.settings import BACKEND
 from tests.contrib.django.project.shop.tasks import add, thumbnail
 
+pytestmark = pytest.mark.long
+
 
 def only(*ways):
     return pytest.mark.parametrize("site", ways, indirect=True)
@@ -364,7 +366,6 @@ def snapshots_of_plain_submits(block, ids):
     yield snapshot()
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("seed", range(12))
 def test_a_commit_has_the_result_of_storing_one_by_one(site, clock, seed):
     chance = random.Random(seed)
@@ -477,7 +478,6 @@ def test_the_outbox_keeps_the_rest_of_a_commit_when_the_store_fails(site, caplog
     assert "The store has failed" in warning
 
 
-@pytest.mark.long
 @only("outbox")
 def test_rows_left_for_lack_of_time_are_not_blamed_on_the_store(site, clock, monkeypatch, caplog):
     monkeypatch.setattr(commit, "_clock", clock)

@@ -32,6 +32,7 @@ def warnings_in(caplog):
     return [record.message for record in caplog.records if record.name == slow_loops.__name__]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("way", ["submit", "on commit", "outbox"])
 def test_a_loop_is_warned_of_once_after_ten_seconds(queue, clock, caplog, way):
     def submit(times):

@@ -64,6 +64,7 @@ def test_fifty_open_pages_cost_as_much_as_one(
         clock.advance(REFRESH_SECONDS)
 
 
+@pytest.mark.long
 def test_expensive_overview_is_cached_longer(
     browser: Browser, queue: Queue, store: FaultyStore, clock: FakeClock
 ) -> None:

@@ -182,6 +182,7 @@ def assert_dealt_with(visitors: dict[str, Task], queue: Queue) -> None:
     assert after.expires_at == before.expires_at + timedelta(seconds=120)
 
 
+@pytest.mark.long
 def test_promised_api_examples_run_verbatim(
     stage: Stage, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -13,6 +13,7 @@ ROWS = 100
 CUT_AT = 23
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("cut", ["stop", "error"])
 def test_an_import_that_is_cut_off_ends_with_every_row(tmp_path, cut):
     page = {"__name__": "page"}

@@ -153,6 +153,7 @@ def test_tasks_that_run_together_each_get_their_own_log_lines(follow, monkeypatc
     }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("backlog", ["import_row", "send_newsletter"])
 def test_small_tenant_overtakes_backlog_which_then_gets_every_thread(follow, backlog):
     recipe = follow("Fairness between tenants")

@@ -38,6 +38,7 @@ def worker_that_notes(queue: Queue, runs: list[Any]) -> Worker:
     return worker
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("cut", ["drop_answer", "drop_request"])
 def test_a_submit_whose_connection_breaks_stores_one_task(
     proxy: Proxy, queue: Queue, cut: str
@@ -50,6 +51,7 @@ def test_a_submit_whose_connection_breaks_stores_one_task(
     assert [found.id for found in queue.list("pending")] == [task.id]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("cut", ["drop_answer", "drop_request"])
 def test_a_claim_whose_connection_breaks_is_run_once(proxy: Proxy, queue: Queue, cut: str) -> None:
     task = queue.submit("job", 1)
@@ -82,6 +84,7 @@ def test_a_result_whose_connection_breaks_is_written_once(
     assert [each.event for each in found.history] == ["created", "claimed", "completed"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("cut", ["drop_answer", "drop_request"])
 def test_many_tasks_that_meet_broken_connections_are_stored_once_each(
     proxy: Proxy, queue: Queue, cut: str

@@ -116,6 +116,7 @@ def test_a_moment_before_the_deadline_a_task_is_started() -> None:
     assert world.statuses()[task.id] is TaskStatus.COMPLETED
 
 
+@pytest.mark.long
 def test_a_task_is_never_both_cancelled_and_run() -> None:
     for _ in range(ROUNDS):
         world = World()

@@ -136,6 +136,7 @@ def test_a_task_for_over_an_hour_later_takes_no_ring(ringing: Meter) -> None:
     assert counted == {"put": 1}
 
 
+@pytest.mark.long
 def test_submitting_many_at_once_takes_two_rings(ringing: Meter) -> None:
     with ringing.counting() as counted:
         ringing.queue.submit_many([("job", number) for number in range(10)], batch_size=1)
@@ -143,6 +144,7 @@ def test_submitting_many_at_once_takes_two_rings(ringing: Meter) -> None:
     assert counted == Counter(put=10) + RING + RING
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("producers", [1, 16])
 def test_a_busy_queue_takes_two_puts_a_minute_for_rings_and_two_gets_a_producer(
     producers: int,
@@ -166,6 +168,7 @@ def test_a_submit_on_sqlite_takes_no_ring(sqlite_store: SqliteStore) -> None:
     assert sqlite_store.get(DOORBELL) is None
 
 
+@pytest.mark.long
 def test_a_retry_takes_one_ring(ringing: Meter, meter: Meter, clock: FakeClock) -> None:
     for each in (ringing, meter):
         each.queue.submit("job", 1, retry_policy=RetryPolicy(initial_seconds=60))
@@ -275,6 +278,7 @@ def test_claiming_and_finishing_short_tasks_in_batches_takes_a_tenth_of_a_put(
     assert counted["list"] - next_due_at < 0.01 * total
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("by", "size"),
     [("worker", 10), pytest.param("worker", 100, marks=pytest.mark.long), ("sweeper", 1)],
@@ -300,6 +304,7 @@ def test_expiry_takes_two_puts_and_a_get_per_batch(meter: Meter, size: int, by: 
     assert len(list(meter.queue.list("expired"))) == size * batches
 
 
+@pytest.mark.long
 def test_a_retry_takes_two_puts_and_a_claim_more(live_meter: Meter) -> None:
     attempts: list[int] = []
 
@@ -429,6 +434,7 @@ def test_in_the_process_that_submitted_it_a_task_takes_three_puts_and_no_read() 
     assert set(calls[3:]) <= {("delete", "ready")}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("doorbell", "per_minute"),
     [(True, {"put": 3, "get": 3 + 120, "list": 12}), (False, {"put": 3, "get": 3, "list": 12})],
@@ -454,6 +460,7 @@ def test_an_idle_worker_with_ten_schedules_costs_at_most_a_fifth_of_a_dollar_mor
     assert dollars_a_month(calls, minutes=5) <= 6.1 + 0.2
 
 
+@pytest.mark.long
 def test_planning_takes_two_puts_a_run_and_one_for_the_schedule(meter: Meter) -> None:
     meter.queue.schedules.save("often", "job", every=timedelta(hours=1))
     meter.queue.schedules.plan(timedelta(0))
@@ -493,6 +500,7 @@ def test_top_refresh_takes_five_lists_and_few_gets(meter: Meter) -> None:
     assert counted == {"get": 4, "list": 5}
 
 
+@pytest.mark.long
 def test_tasks_waiting_for_a_thread_are_not_polled_repeatedly() -> None:
     world = World()
     store = FaultyStore(world.store)

@@ -285,6 +285,7 @@ def test_race_check_does_not_wait_for_stalled_losers(monkeypatch):
     assert store.list("") == []
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("_patient_races")
 def test_the_races_take_few_requests(moto):
     sent = []

@@ -91,6 +91,7 @@ def test_single_short_tasks_are_claimed_with_one_call_and_ended_with_one(world: 
     assert not any(run._context.batches.get(batch.id) for batch in world.batches())
 
 
+@pytest.mark.long
 def test_no_more_than_a_hundred_are_claimed_together(world: Shop) -> None:
     submit(world, 150)
     run = running(world, lambda input: input)

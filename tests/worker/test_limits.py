@@ -341,6 +341,7 @@ def calls_of(store: FaultyStore, op: str, prefix: str = "") -> int:
     return sum(call.op == op and call.key.startswith(prefix) for call in store.calls)
 
 
+@pytest.mark.long
 def test_a_type_at_its_limit_is_passed_over_without_a_read(world: World) -> None:
     store = FaultyStore(world.store)
     for seed in range(60):
@@ -364,6 +365,7 @@ def test_a_type_at_its_limit_is_passed_over_without_a_read(world: World) -> None
     assert calls_of(store, "put", BATCHES) == 2 * len(begun)
 
 
+@pytest.mark.long
 def test_limited_tasks_start_without_further_polls() -> None:
     store = TimedLists(MemoryStore())
     queue = Queue(store)

@@ -70,6 +70,7 @@ def test_a_live_task_behind_two_pages_of_expired_ones_runs_at_once() -> None:
     assert spent["get"] + spent["put"] <= 3 * 2 * PAGE + 5
 
 
+@pytest.mark.long
 def test_many_late_tasks_that_nobody_handles_are_all_expired() -> None:
     world = World()
     world.queue().submit_many([("other", n) for n in range(150)], batch_size=1, ttl_seconds=1)
@@ -119,6 +120,7 @@ def test_ten_pages_of_tasks_for_tomorrow_cost_an_idle_poll_one_request() -> None
     assert world.runs == []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("because_of", ["type", "pause", "limit"])
 def test_a_backlog_that_a_worker_can_not_run_hides_no_other_tasks_and_costs_one_request(
     because_of: str,
@@ -154,6 +156,7 @@ def test_a_backlog_that_a_worker_can_not_run_hides_no_other_tasks_and_costs_one_
         assert "other" in {candidate.entry.task_type for candidate in jobs}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("does_all", [Worker.drain, partial(Worker.run, burst=True)])
 def test_drain_and_burst_find_task_behind_a_long_backlog(
     does_all: Callable[[Worker], RunReport],
@@ -168,6 +171,7 @@ def test_drain_and_burst_find_task_behind_a_long_backlog(
     assert world.runs == [own.id]
 
 
+@pytest.mark.long
 def test_an_old_task_that_another_worker_runs_hides_no_others_behind_a_backlog() -> None:
     world = World()
     claim(world.queue(), world.queue(seed=5).submit("ok", "long"), lease=10**7)

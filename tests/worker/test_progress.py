@@ -219,6 +219,7 @@ def a_minute_of(report, *, is_local=False):
     return calls, seen
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("is_local", "seconds", "puts"),
     [(False, 2, 30), pytest.param(True, 0.25, 240, marks=pytest.mark.long)],
@@ -237,6 +238,7 @@ def test_changing_progress_is_fresh_and_adds_only_writes(is_local, seconds, puts
     assert calls == {"put": puts, "get": 3}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "report", [lambda *_: None, lambda context, _: context.report_progress(0.5, data=[1])]
 )

@@ -33,6 +33,7 @@ def names(queue):
     return "".join(schedule.name for schedule in queue.schedules)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("after", ["b", ""], ids=["renamed", "removed"])
 def test_an_orphan_is_named_and_only_it_is_pruned(deploy, command, queue, caplog, after):
     deploy("a")

@@ -262,6 +262,7 @@ def test_a_wide_terminal_shows_deadlines_too(environment: dict[str, str], queue:
     assert "2099-12-24T17:00:00Z" in on_terminal(environment, "list", width=120)
 
 
+@pytest.mark.long
 def test_stats_fit_into_80_columns(environment: dict[str, str], queue: Queue) -> None:
     queue.submit_many([("a_rather_long_task_type_it_is", n) for n in range(1234)])
     queue.mark_expired(queue.submit("fax").id)

@@ -85,6 +85,7 @@ def test_given_dependencies_replace_those_of_the_originals(queue, ids):
     assert {task.depends_on for task in copies} == {(ids[0],)}
 
 
+@pytest.mark.long
 def test_many_single_dependents_of_one_task_get_one_warning(caplog):
     queue = World().queue()
     parent = queue.submit("part", 0)

@@ -57,6 +57,7 @@ def test_a_task_that_repeats_for_ever_ends_with_an_error(tasks, way):
     assert tasks.task("fine")(lambda: 1).using(ttl_seconds=0).submit().status == "expired"
 
 
+@pytest.mark.long
 def test_wide_delayed_workflow_is_not_treated_as_infinite_loop(tasks):
     leaf = tasks.task("leaf", delay=HOUR)(lambda: 1)
     part = tasks.task("part", delay=HOUR)(lambda: leaf.submit().id)

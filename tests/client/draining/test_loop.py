@@ -341,6 +341,7 @@ def test_a_drain_reads_few_of_the_tasks_that_a_rate_holds_back(rate):
     assert sum(call.op == "get" for call in store.calls) <= 10
 
 
+@pytest.mark.long
 def test_a_drain_does_not_read_a_batch_again_for_each_task():
     store = FaultyStore(MemoryStore(FakeClock()))
     queue = Queue(store)

@@ -29,6 +29,7 @@ def found(queue: Queue, **arguments: Any) -> list[str]:
     return [task.id for task in queue.list(input=arguments)]
 
 
+@pytest.mark.long
 def test_a_value_matches_only_itself(queue: Queue) -> None:
     tasks = [queue.submit("ship", {"order": each, "to": "ann"}) for each in VALUES]
     for other in ({"nested": {"order": 1234}}, {"orders": 1234}, 1234, "order", ["order"], None):

@@ -89,6 +89,7 @@ def test_every_list_of_unique_keys_is_in_order(
             assert ids_of(file, status=status, **more) == expected, (status, more)
 
 
+@pytest.mark.long
 def test_pending_tasks_of_partly_ended_batches_are_in_order(file: Queue) -> None:
     pairs = []
     for _ in range(60):
@@ -111,6 +112,7 @@ def test_the_marks_of_dependents_do_not_change_the_order(file: Queue) -> None:
     assert ids_of(file, status="completed") == completed[::-1]
 
 
+@pytest.mark.long
 def test_parking_does_not_change_the_order_of_running_tasks(file: Queue) -> None:
     running = []
     for _ in range(60):

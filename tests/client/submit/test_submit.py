@@ -277,6 +277,7 @@ def test_source_error_during_validation_stores_nothing(world: World) -> None:
 # --- a stream
 
 
+@pytest.mark.long
 def test_a_long_stream_is_held_a_few_batches_at_a_time(world: World) -> None:
     total, size, pulled, given, ahead = 2000, 10, 0, 0, 0
 

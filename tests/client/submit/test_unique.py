@@ -236,6 +236,7 @@ def test_replacement_of_retrying_task_gets_all_its_attempts() -> None:
     assert queue.get(task.id).status is TaskStatus.PENDING
 
 
+@pytest.mark.long
 def test_the_last_of_several_tasks_with_a_key_in_one_call_replaces_the_others(
     tmp_path: Path,
 ) -> None:

@@ -428,6 +428,7 @@ def test_a_burst_relays_no_rows_once_its_time_is_up(site):
     assert site.rows.count() == 0
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "relay",
     [
@@ -555,6 +556,7 @@ def test_a_relay_submits_eight_rows_at_a_time_or_more(site):
     assert (site.rows.count(), inputs()) == (0, list(range(33)))
 
 
+@pytest.mark.long
 def test_a_relay_keeps_the_order_of_keys_and_dependencies(site, caplog):
     with store_down(), site.atomic():
         last = None
@@ -626,6 +628,7 @@ def test_row_that_outlives_its_task_creates_no_duplicate(site, clock, key):
         assert (site.rows.count(), inputs()) == (0, [])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("later", [1, MAX_RECEIPTS_PER_BATCH + 2])
 def test_a_debounce_ends_with_the_last_input(site, later):
     with store_down():
@@ -766,6 +769,7 @@ def test_a_backlog_drains_in_bounded_memory(site, monkeypatch):
 # --- refusals
 
 
+@pytest.mark.long
 def test_unsubmittable_row_is_kept_logged_once_and_reported(site, caplog):
     with store_down(), site.atomic():
         with site.atomic():

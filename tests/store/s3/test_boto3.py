@@ -137,6 +137,7 @@ def test_an_object_may_hold_what_looks_like_an_error() -> None:
     assert found.body == body
 
 
+@pytest.mark.long
 def test_the_documented_hook_encrypts_every_object(moto):
     (code,) = [each for each in blocks(ROOT / "docs" / "s3.md", "python") if "aws:kms" in each]
     names = {}

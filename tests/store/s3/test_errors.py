@@ -446,6 +446,7 @@ def test_a_listing_that_gives_the_same_page_again_is_an_error() -> None:
     assert len(stub.requests) == 2
 
 
+@pytest.mark.long
 def test_listing_terminates_if_store_ignores_start_after() -> None:
     stub = Stub(listing(*(f"{n:04}" for n in range(PAGE))))
 

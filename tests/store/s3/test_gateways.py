@@ -125,6 +125,7 @@ def test_redirect_is_reported_as_endpoint_problem(act: str, status: int) -> None
         ACTS[act](stub.store())
 
 
+@pytest.mark.long
 def test_redirect_of_one_write_does_not_fail_the_others() -> None:
     stub = Stub(written('"1"'), Answer(307), written('"3"'))
     changes = [Change(key, b"", None, begun=stub.clock.monotonic()) for key in "abc"]

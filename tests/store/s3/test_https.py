@@ -86,6 +86,7 @@ def read(store):
     return without_retries(lambda: store.get("missing"))
 
 
+@pytest.mark.long
 def test_twenty_connections_load_the_bundle_once(store, loads, handshakes):
     with ThreadPoolExecutor(4) as pool:
         list(pool.map(read, [store] * 20))

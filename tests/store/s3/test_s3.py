@@ -475,6 +475,7 @@ def test_proxies_of_a_config_reach_the_client(moto: S3Server) -> None:
         store.get("key")
 
 
+@pytest.mark.long
 def test_fifty_threads_may_use_a_new_store_at_the_same_moment(moto: S3Server) -> None:
     store = moto.store()
 

@@ -64,6 +64,7 @@ def ceph(moto):
     store.close()
 
 
+@pytest.mark.long
 def test_etags_lose_their_quotes_where_only_that_works(ceph):
     store, sent = ceph
     first = store.put("key", b"1")

@@ -34,6 +34,7 @@ for number in range(3):
 """  # at its end, the daemon closes the connection too
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "at_first",
     ["", "store.close()", "store = open_store(sys.argv[1])"],

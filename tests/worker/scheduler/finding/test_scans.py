@@ -65,6 +65,7 @@ def test_sql_selects_the_entries_of_a_time_by_seeking(sqlite_store):
     assert "(key>? AND key<?)" in plan[-1][-1]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("limits", [{}, {"concurrency": 1}])
 def test_on_sqlite_a_busy_worker_finds_a_priority_without_listing_the_backlog(tmp_path, limits):
     world, listings = World(), []
