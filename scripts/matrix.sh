@@ -13,19 +13,29 @@ if command -v pyenv >/dev/null; then # have it offer all that it has, not only t
 fi
 
 # Django and Flask, the manual, and the code that depends most on the version of Python.
-django_tests=(
+quick_tests=(
     tests/{contract,contrib,core,concurrency,docs,handlers,values,worker/isolation,process}
-    tests/{test_clock,test_lazy_loading,client/test_registry,released/test_pickles}.py
-    tests/store/{test_interrupted,sqlite/test_sqlite}.py
+    tests/{test_clock,test_lazy_loading,client/test_registry,store/sqlite/test_sqlite}.py
     tests/worker/test_{error_reports,timeouts,watchdog}.py
 )
-# Their long tests too, which start processes but no servers.
-process_tests=(tests/{worker/isolation,process} tests/contrib/test_{django_processes,site_tests}.py)
+long_tests=(
+    tests/{concurrency,process,worker/isolation}
+    tests/contrib/test_{large_commits,sandbox}.py
+    tests/contrib/django/test_{connections,hooks,worker_processes}.py
+    tests/{docs/test_code_examples,integration/test_outage_libraries}.py
+    tests/{test_lazy_loading,client/test_registry,released/test_pickles,worker/test_timeouts}.py
+    tests/store/{test_interrupted,sqlite/test_sqlite}.py
+)
 # Where our code meets a dependency.
-lowest_tests=(
-    tests/{contrib,core}
-    tests/cli/{test_help,test_exit_codes,output/test_shown}.py
-    tests/{events/test_metrics.py,values}
+lowest_quick_tests=(
+    tests/{contrib,core,values}
+    tests/cli/{test_help,test_exit_codes,output/test_snapshots}.py
+    tests/events/test_metrics.py
+    tests/store/s3/test_{s3,boto3,errors,https}.py
+)
+lowest_long_tests=(
+    tests/cli/test_{help,exit_codes}.py
+    tests/contrib/test_{large_commits,sqlalchemy}.py
     tests/released/test_surface.py
     tests/store/s3/test_{s3,boto3,errors,https}.py
 )
@@ -47,8 +57,8 @@ install() {
 
     # uv keeps the pins that it finds in its output file, as far as the wanted versions allow.
     cp constraints.txt "$folder/pins.txt"
-    uv pip compile --python "$folder" pyproject.toml --all-extras --group dev ${without[@]+"${without[@]}"} \
-        --constraint "$folder/wanted.txt" --output-file "$folder/pins.txt"
+    uv pip compile --python "$folder" pyproject.toml --all-extras --group test --group long \
+        ${without[@]+"${without[@]}"} --constraint "$folder/wanted.txt" --output-file "$folder/pins.txt"
     uv pip install --python "$folder" --exact --requirement "$folder/pins.txt" --editable .
 }
 
@@ -60,17 +70,15 @@ run() {
 failed=()
 for name; do
     echo "--- $name"
-    python=${name%%-*} versions=${name#*-} tests=("${django_tests[@]}")
-    [[ $versions == lowest ]] && tests=("${lowest_tests[@]}")
+    python=${name%%-*} versions=${name#*-} quick=("${quick_tests[@]}") long=("${long_tests[@]}")
+    [[ $versions == lowest ]] && quick=("${lowest_quick_tests[@]}") long=("${lowest_long_tests[@]}")
     if ! "python$python" -c ''; then
         failed+=("$name: python$python is not installed")
         continue
     fi
     install "$python" "$versions" ".matrix/$name"
-    run "$name" 'not long' "${tests[@]}" || failed+=("$name")
-    tests=("${process_tests[@]}")
-    [[ $versions == lowest ]] && tests=(tests/contrib/test_sqlalchemy.py) # on PostgreSQL
-    run "$name" long "${tests[@]}" || failed+=("$name: long")
+    run "$name" 'not long' "${quick[@]}" || failed+=("$name")
+    run "$name" 'long and not heavy' "${long[@]}" || failed+=("$name: long")
 done
 
 if ((${#failed[@]})); then

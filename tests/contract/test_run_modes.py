@@ -182,6 +182,7 @@ def test_all_modes_agree(seed, tmp_path):
     check(seed, tmp_path)
 
 
+@pytest.mark.heavy
 @pytest.mark.long
 @pytest.mark.parametrize("seed", [*range(4, 20), *map(heavy, range(20, 40))])
 def test_all_modes_agree_on_more_programs(seed, tmp_path):

@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.marks import covering
+
 DECLARE = ("worker", "registry", "site", "django", "flask")
 """`site` is `@tasks.task` in a Django site, and `django` is Django's own `@task`."""
 SUBMIT = ("single", "many", "name", "commit", "outbox", "schedule", "command")
@@ -49,19 +51,14 @@ def _exists(declare, submit, run):
 
 def _covering(apps, size):
     """Choose few of these apps, so that any ways that meet in groups of this size still do."""
-    groups = {ways: set(combinations(ways, size)) for ways in apps}
-    left, chosen = set().union(*groups.values()), []
-    while left:
-        chosen.append(max(groups, key=lambda ways: len(groups[ways] & left)))
-        left -= groups[chosen[-1]]
-    return chosen
+    return covering({ways: set(combinations(ways, size)) for ways in apps})
 
 
 def over(declare=DECLARE, submit=SUBMIT, run=("drain",)):
     """Run a scenario with enough apps that any two of these ways meet.
 
     The quick tests take each way once, in pairs that differ from scenario to scenario. The other
-    apps are long. Isolated apps start processes, so all but two of a scenario's are heavy.
+    apps are long. Isolated apps start processes, so all but one of a scenario's are heavy.
     """
     apps = _covering([ways for ways in product(declare, submit, run) if _exists(*ways)], 2)
 
@@ -73,7 +70,7 @@ def over(declare=DECLARE, submit=SUBMIT, run=("drain",)):
         chance.shuffle(isolated)
         marks = dict.fromkeys(apps, pytest.mark.long)
         marks |= dict.fromkeys(_covering(in_process, 1), ())
-        marks |= dict.fromkeys(isolated[2:], pytest.mark.heavy)
+        marks |= dict.fromkeys(isolated[1:], pytest.mark.heavy)
         params = [pytest.param(ways, id="-".join(ways), marks=marks[ways]) for ways in apps]
         return pytest.mark.parametrize("app", params, indirect=True)(scenario)
 

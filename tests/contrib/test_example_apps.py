@@ -19,6 +19,7 @@ from tests.contrib.example_apps import Visitor, running
 from tests.docs.reading import ROOT, blocks
 from tests.support.chromium import chromium
 from tests.support.helpers import wait_until
+from tests.support.marks import heavy
 from tests.support.s3_servers import S3Server
 
 
@@ -123,7 +124,9 @@ def test_the_workers_of_a_site_do_all_that_its_page_says(name: str, tmp_path: Pa
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("name", "tasks"), [("django", "club/tasks.py"), ("flask", "club.py")])
+@pytest.mark.parametrize(
+    ("name", "tasks"), [("django", "club/tasks.py"), heavy("flask", "club.py")]
+)
 def test_a_site_shows_progress_and_cancels_in_chromium(
     name: str, tasks: str, tmp_path: Path
 ) -> None:

@@ -193,6 +193,7 @@ FLASK_WITH_DEFAULT = FLASK | {
 }
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize(
     ("manage", "command"),
     [

@@ -144,6 +144,7 @@ class Program:
         return getattr(self.session, name)
 
 
+@pytest.mark.each_value_once
 @pytest.mark.long
 @pytest.mark.filterwarnings("ignore::sqlalchemy.exc.SAWarning")  # of steps that make no sense
 @pytest.mark.parametrize("is_scoped", [False, True])

@@ -279,6 +279,7 @@ def test_the_deepest_payload_allowed_comes_back() -> None:
     assert round_trip(make_batch(make_task(input=value))).tasks[0].input == value
 
 
+@pytest.mark.on_wine
 @pytest.mark.long
 def test_a_payload_may_be_as_large_as_the_limit_and_no_larger() -> None:
     quotes = 2

@@ -31,7 +31,7 @@ def pairs(fleet, count, task_type="work", **options):
     return [(each, fleet.submit(0, depends_on=each)) for each in parents]
 
 
-@pytest.mark.parametrize("task_type", ["work", "other"], ids=["paused", "no worker"])
+@pytest.mark.parametrize("task_type", ["work", heavy("other")], ids=["paused", "no worker"])
 def test_tasks_that_nobody_runs_cost_little(fleet, task_type, record_property):
     fleet.queue.pause("work")
     for _ in range(1000):
@@ -42,7 +42,7 @@ def test_tasks_that_nobody_runs_cost_little(fleet, task_type, record_property):
     assert dollars < IDLE + 1.6
 
 
-@pytest.mark.parametrize(("count", "most"), [(100, 0.7), (500, 1.1)])
+@pytest.mark.parametrize(("count", "most"), [(100, 0.7), heavy(500, 1.1)])
 def test_a_long_wait_for_dependencies_costs_little(fleet, count, most, record_property):
     pairs(fleet, count, delay=LATER)
 
@@ -63,6 +63,7 @@ def kill_after_a_write_of(fleet, task_id, status):
     doomed, fleet.on_request = fleet.processes[-1], on_request
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("waited", [250, 370])
 @pytest.mark.parametrize("options", [{}, {"delay": LATER}], ids=["no worker", "delayed"])
 @pytest.mark.parametrize("end", ["completed", "cancelled"])

@@ -20,6 +20,7 @@ from buquet.worker.scheduler.backlog import table
 from tests.docs.reading import ROOT
 from tests.fleet.fleet import PRICES, Remote, new_fleet
 from tests.simulation.engine import Process
+from tests.support.marks import heavy
 
 HOUR = 3600
 REQUESTS = 0.5
@@ -392,7 +393,7 @@ def changes(fleet):
     "seeds",
     [
         range(8),
-        range(8, 40),
+        heavy(range(8, 40)),
         pytest.param(range(40, 120), marks=pytest.mark.heavy),
     ],
     ids=str,

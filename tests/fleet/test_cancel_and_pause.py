@@ -87,6 +87,7 @@ def test_no_task_starts_soon_after_a_pause_and_all_do_after_a_resume(fleet, with
     assert len(fleet.waits) > started
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("workers", [1, 4])
 @pytest.mark.parametrize("beside", ["nothing", "other tasks"])
 def test_a_pause_ends_as_promptly_as_by_a_resume(fleet, within, workers, beside):

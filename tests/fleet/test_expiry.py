@@ -181,6 +181,7 @@ def test_a_worker_that_stops_has_called_the_hook_of_each_expiry(fleet, slow_hook
     assert not fleet.queue.workers()
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("size", [1, 100])
 @pytest.mark.parametrize("task_type", ["work", "unknown"])
 @pytest.mark.parametrize("stop_at", [2, 15, 65])

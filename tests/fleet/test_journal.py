@@ -43,7 +43,7 @@ def run_traffic_as_0_6(*workload):
         (1, 5, 0.25),
         heavy(1, BACKLOG, 8),
         heavy(4, 0.2, 0.25),
-        (4, 1.16, 0.25),
+        heavy(4, 1.16, 0.25),
         heavy(4, 2, 1),
         (4, BACKLOG, 1),
         heavy(8, 5, 8),

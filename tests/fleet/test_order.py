@@ -8,6 +8,7 @@ import pytest
 from buquet.worker.scheduler.backlog import table
 from tests.fleet.fleet import CLAIM, POLL_MAX
 from tests.simulation.faults.planting import returns, with_altered
+from tests.support.marks import heavy
 from tests.support.planted_faults import ORDER, QUEUE, QUOTA, TABLE, caught
 
 
@@ -41,7 +42,7 @@ def test_a_backlog_runs_oldest_first(fleet, apart):
     ("workers", "backlog"),
     [
         (1, 600),
-        (4, 1500),
+        heavy(4, 1500),
         pytest.param(2, 50_000, marks=pytest.mark.heavy),
     ],
 )

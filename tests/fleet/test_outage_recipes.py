@@ -187,6 +187,7 @@ def test_no_email_fails_during_half_an_hour_of_refusals(fleet, workers):
     assert site.statuses(site.codes).keys() == site.statuses(mails).keys() == {"completed"}
 
 
+@pytest.mark.each_value_once
 @on_fleets
 @pytest.mark.parametrize(
     ("kind", "minutes", "rate"),
@@ -203,6 +204,7 @@ def test_a_pause_spares_a_provider_that_refuses(fleet, workers, kind, minutes, r
     assert site.statuses(messages).keys() <= {"pending", "running", "completed"}
 
 
+@pytest.mark.each_value_once
 @on_fleets
 @pytest.mark.parametrize("minutes", [1.1, 1.4, 1.7, 2])
 def test_paused_messages_go_out_soon_whenever_the_provider_recovers(fleet, workers, minutes):
@@ -245,6 +247,7 @@ def test_a_provider_that_answers_429_is_left_alone(fleet, workers, rate):
     assert sum(task.attempt - 1 for task in tasks) == site.provider.calls.total()
 
 
+@pytest.mark.each_value_once
 @on_fleets
 @pytest.mark.parametrize("state", ["refuses", "hangs"])
 def test_types_that_share_a_service_wait_together(fleet, workers, state):

@@ -59,6 +59,7 @@ def test_a_limit_as_large_as_the_fleet_does_not_slow_it_down():
     assert span(Limit("db", concurrency=16)) < 1.1 * span(None)
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize(
     ("workers", "takes", "batch"),
     [

@@ -39,7 +39,7 @@ def case(mark, **values):
 BACKLOGS = [
     case((), size=200, table=100),
     case((), imports=5, size=80, table=100),
-    case((), imports=20, size=40, takes=0.25),
+    case(HEAVY, imports=20, size=40, takes=0.25),
     case(HEAVY, imports=20, size=100, takes=0.25, batch_size=100),
     case(HEAVY, imports=20, size=8, takes=60),
     case((), imports=5, size=20, takes=60, batch_size=10),
@@ -47,7 +47,7 @@ BACKLOGS = [
     case(HEAVY, workers=4, size=800, table=200),
     case(HEAVY, workers=4, imports=5, size=600, batch_size=100),
     case(HEAVY, workers=4, imports=20, size=50, table=400),
-    case((), workers=4, imports=20, size=8, takes=60, small_load=0.1),
+    case(HEAVY, workers=4, imports=20, size=8, takes=60, small_load=0.1),
     case((), workers=4, imports=5, size=50, takes=20, small_size=3, small_load=0.1),
     case(HEAVY, workers=4, imports=400, size=6, table=1000),
     case(HEAVY, workers=4, imports=2000, size=1),
@@ -288,6 +288,7 @@ def test_a_tenant_whose_tasks_vary_widely_leaves_threads_to_others(fleet):
     assert len(fleet.waits) - starts >= 20
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("workers", [1, 4])
 @pytest.mark.parametrize(
     ("options", "seconds_per_start"),

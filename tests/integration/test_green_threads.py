@@ -150,6 +150,7 @@ def test_an_isolated_handler_is_refused_since_its_child_is_patched_late(run):
     assert_refused(run(first=PATCH["gevent"].format(""), later=later, main=main), "gevent")
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("immediate", [False, True], ids=["drain", "immediate mode"])
 def test_tasks_still_run_in_the_calling_thread_after_a_late_patch(run, library, immediate):
     drain = "" if immediate else "worker.drain(); "

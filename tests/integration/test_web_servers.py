@@ -208,10 +208,10 @@ class Server:
 
 
 def hosts_and_stores():
-    """Yield all pairs. On S3, CI takes the ways in which a client is forked or patched."""
+    """Yield all pairs. CI runs each host once: on S3 if it forks or patches the client."""
     for name in HOSTS:
-        yield name, "sqlite"
         is_special = name.endswith(("gthread-preload", "gevent-preload", "master"))
+        yield heavy(name, "sqlite") if is_special else (name, "sqlite")
         yield (name, "seaweed") if is_special else heavy(name, "seaweed")
 
 

@@ -62,10 +62,11 @@ MODES = ["alone", "--processes=1", "--reload", "--burst", "--max-tasks=1"]
 LONGEST = 1 + 10 + 5
 """Seconds: the grace period, what follows it, and some more for a machine that is busy."""
 
-QUICK = {("thread", "alone")}
+# CI tries each leftover and each mode once.
+IN_CI = set(zip(LEFTOVERS, MODES, strict=True))
 CASES = [
     *(
-        pytest.param(*case, "short", marks=[] if case in QUICK else pytest.mark.long)
+        pytest.param(*case, "short", marks=() if case in IN_CI else pytest.mark.heavy)
         for case in product(LEFTOVERS, MODES)
     ),
     # These wait out the limits that users get, one for each limit.

@@ -200,6 +200,7 @@ HURRY = {"HURRY": "1"}
 """Shortens the five seconds that a worker has after a second signal."""
 
 
+@pytest.mark.each_value_once
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("hook", "mode", "limit"),

@@ -55,6 +55,7 @@ def wait():
 """
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("on", ["sqlite", "seaweed"])
 @pytest.mark.parametrize("order", [1, -1], ids=["upgrade", "way back"])
 def test_a_killed_workers_tasks_end_once_on_the_other_version(tmp_path, request, on, order):

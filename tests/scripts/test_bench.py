@@ -54,6 +54,7 @@ def test_a_group_is_measured_and_stdout_holds_json_alone(
     assert [each["how"] for each in time["beside"]] == ["among 100", "among many"]
 
 
+@pytest.mark.heavy
 def test_site_benchmark_runs_all_tasks_and_reports_every_metric() -> None:
     ours = evolve(ourselves()[0], program="run_site.py", arguments=("buquet",))
 
@@ -62,6 +63,7 @@ def test_site_benchmark_runs_all_tasks_and_reports_every_metric() -> None:
     assert all(figures[name] > 0 for name in site.FIGURES)
 
 
+@pytest.mark.heavy
 def test_high_priority_tasks_all_start_and_report_their_latency() -> None:
     ours = urgent.buquet("--backlog=900", "--takes=0.3", "--settling=0", urgent.PRIORITY)
 
@@ -71,6 +73,7 @@ def test_high_priority_tasks_all_start_and_report_their_latency() -> None:
     assert figures["cpu"] > 0
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("options", "met"),
     [
@@ -86,6 +89,7 @@ def test_only_a_task_that_starts_has_met_its_deadline(options: list[str], met: i
     assert (figures["met"], figures["bulk"]) == (met, 0)
 
 
+@pytest.mark.heavy
 def test_list_of_expired_tasks_accounts_for_all_that_an_overloaded_worker_did_not_run() -> None:
     figures = overload.buquet("--seconds=1", "--ttl=1").run(400)
 

@@ -13,6 +13,7 @@ SMALL = Settings(runs=2, part=0.1)
 BY_NAME = {mechanism.name: mechanism for mechanism in MECHANISMS}
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("mechanism", MECHANISMS, ids=BY_NAME)
 def test_disabling_a_mechanism_changes_the_results(mechanism: Mechanism) -> None:
     assert mechanism.run(SMALL, 1, is_on=False) != mechanism.run(SMALL, 1, is_on=True)

@@ -17,8 +17,8 @@ FAMILIES = ("seed", "features")
     "seeds",
     [
         (0, 1, 149),
-        pytest.param(range(2, 25), marks=pytest.mark.long),
-        pytest.param(range(25, 500), marks=pytest.mark.heavy),
+        pytest.param(range(2, 8), marks=pytest.mark.long),
+        pytest.param(range(8, 500), marks=pytest.mark.heavy),
     ],
     ids=str,
 )

@@ -16,6 +16,7 @@ from tests.simulation.plan import RING_SPANS, Act, Actor, Fate, Plan, make
 from tests.simulation.run import Outcome, run, run_seed
 from tests.simulation.seeds import RENEW, TROUBLE, Seeds, trouble_in
 from tests.simulation.shrink import shrink
+from tests.support.marks import heavy
 
 REPO = Path(__file__).parents[2]
 KEPT = sorted((Path(__file__).parent / "kept").glob("*.json"))
@@ -29,19 +30,18 @@ print(hashlib.sha256("\\n".join(run_seed(int(sys.argv[1])).trace).encode()).hexd
 """
 
 
-def long_chunks(first: int, end: int, size: int) -> list:
-    """Divide seeds among long tests, which spread over the processes of a run."""
-    chunks = (range(start, min(start + size, end)) for start in range(first, end, size))
-    return [pytest.param(chunk, marks=pytest.mark.long) for chunk in chunks]
+def quarter_in_ci(seeds: range) -> list:
+    """Run the first quarter of the seeds in CI, and all of them in `make test-heavy`."""
+    return [pytest.param(seeds[: len(seeds) // 4], marks=pytest.mark.long), heavy(seeds)]
 
 
-@pytest.mark.parametrize("seeds", long_chunks(0, 300, 20), ids=str)
+@pytest.mark.parametrize("seeds", quarter_in_ci(range(300)), ids=str)
 def test_every_guarantee_holds(seeds: range) -> None:
     for seed in seeds:
         assert run_seed(seed).violation is None, f"python -m tests.simulation --first {seed}"
 
 
-@pytest.mark.parametrize("seeds", [range(4), *long_chunks(4, 150, 73)], ids=str)
+@pytest.mark.parametrize("seeds", [range(4), *quarter_in_ci(range(4, 150))], ids=str)
 def test_limits_and_dependencies_are_exercised_and_hold(seeds: range) -> None:
     seen: Counter[str] = Counter()
     for seed in seeds:
@@ -52,10 +52,10 @@ def test_limits_and_dependencies_are_exercised_and_hold(seeds: range) -> None:
     assert seen.keys() >= {"limited starts", "evictions", "unblocks", "cascades", "replayed"}
 
 
-@pytest.mark.long
-def test_inputs_are_forgotten_however_their_tasks_end() -> None:
+@pytest.mark.parametrize("seeds", quarter_in_ci(range(80)), ids=str)
+def test_inputs_are_forgotten_however_their_tasks_end(seeds: range) -> None:
     seen: Counter[str] = Counter()
-    for seed in range(80):
+    for seed in seeds:
         outcome = run_seed(seed, "forget")
         assert outcome.violation is None, f"python -m tests.simulation --forget --first {seed}"
         seen += outcome.counts
@@ -64,10 +64,10 @@ def test_inputs_are_forgotten_however_their_tasks_end() -> None:
     assert seen.keys() >= {f"forgotten as {end}" for end in ends}
 
 
-@pytest.mark.long
-def test_no_entry_is_deleted_without_its_record() -> None:
+@pytest.mark.parametrize("seeds", quarter_in_ci(range(60)), ids=str)
+def test_no_entry_is_deleted_without_its_record(seeds: range) -> None:
     seen: Counter[str] = Counter()
-    for seed in range(60):
+    for seed in seeds:
         outcome = run_seed(seed, "journal")
         assert outcome.violation is None, f"python -m tests.simulation --journal --first {seed}"
         seen += outcome.counts
@@ -75,10 +75,10 @@ def test_no_entry_is_deleted_without_its_record() -> None:
     assert seen.keys() >= {"records", "pruned records", "deletes before the start"}
 
 
-@pytest.mark.long
-def test_tenants_lose_no_task_and_leave_no_thread_idle() -> None:
+@pytest.mark.parametrize("seeds", quarter_in_ci(range(60)), ids=str)
+def test_tenants_lose_no_task_and_leave_no_thread_idle(seeds: range) -> None:
     seen: Counter[str] = Counter()
-    for seed in range(60):
+    for seed in seeds:
         outcome = run_seed(seed, "tenants")
         assert outcome.violation is None, f"python -m tests.simulation --tenants --first {seed}"
         seen += outcome.counts
@@ -86,7 +86,7 @@ def test_tenants_lose_no_task_and_leave_no_thread_idle() -> None:
     assert seen.keys() >= {"limited starts", "expiries", "unblocks", "replayed"}
 
 
-@pytest.mark.parametrize("seeds", [range(6), *long_chunks(6, 120, 64)], ids=str)
+@pytest.mark.parametrize("seeds", [range(6), *quarter_in_ci(range(6, 120))], ids=str)
 def test_tasks_start_when_they_can_and_by_priority(seeds: range) -> None:
     seen: Counter[str] = Counter()
     for seed in seeds:
@@ -97,7 +97,7 @@ def test_tasks_start_when_they_can_and_by_priority(seeds: range) -> None:
     assert seen.keys() >= {"limited starts", "expiries", "unblocks", "starts after a pause"}
 
 
-@pytest.mark.parametrize("seeds", [range(5), *long_chunks(5, 125, 60)], ids=str)
+@pytest.mark.parametrize("seeds", [range(5), *quarter_in_ci(range(5, 125))], ids=str)
 def test_tasks_start_and_expire_on_time(seeds: range) -> None:
     seen: Counter[str] = Counter()
     for seed in seeds:
@@ -108,10 +108,10 @@ def test_tasks_start_and_expire_on_time(seeds: range) -> None:
     assert seen.keys() >= {"rings", "expiries", "hooks"}
 
 
-@pytest.mark.long
-def test_tasks_resume_from_their_own_progress() -> None:
+@pytest.mark.parametrize("seeds", quarter_in_ci(range(40)), ids=str)
+def test_tasks_resume_from_their_own_progress(seeds: range) -> None:
     seen: Counter[str] = Counter()
-    for seed in range(40):
+    for seed in seeds:
         outcome = run_seed(seed, "resume")
         assert outcome.violation is None, f"python -m tests.simulation --resume --first {seed}"
         seen += outcome.counts
@@ -120,10 +120,10 @@ def test_tasks_resume_from_their_own_progress() -> None:
     assert seen.keys() >= {"resumes", *(f"{event} with progress" for event in events)}
 
 
-@pytest.mark.long
-def test_pauses_with_a_duration_hold_and_end() -> None:
+@pytest.mark.parametrize("seeds", quarter_in_ci(range(53, 53 + 20 * 64, 64)), ids=str)
+def test_pauses_with_a_duration_hold_and_end(seeds: range) -> None:
     seen: Counter[str] = Counter()
-    for seed in range(53, 53 + 20 * 64, 64):
+    for seed in seeds:
         outcome = run_seed(seed)
         assert outcome.violation is None, f"python -m tests.simulation --first {seed}"
         seen += outcome.counts
@@ -131,10 +131,10 @@ def test_pauses_with_a_duration_hold_and_end() -> None:
     assert seen.keys() >= {"pauses extended", "ended pauses removed", "starts after an own pause"}
 
 
-@pytest.mark.long
-def test_cancels_and_pauses_arrive_on_time() -> None:
+@pytest.mark.parametrize("seeds", quarter_in_ci(range(126, 526, 20)), ids=str)
+def test_cancels_and_pauses_arrive_on_time(seeds: range) -> None:
     seen: Counter[str] = Counter()
-    for seed in range(126, 526, 20):
+    for seed in seeds:
         outcome = run_seed(seed, "prompt")
         assert outcome.violation is None, f"python -m tests.simulation --prompt --first {seed}"
         seen += outcome.counts

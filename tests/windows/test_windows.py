@@ -28,7 +28,7 @@ def test_the_tests_that_need_no_server_pass(windows, tmp_path):
     files = [each for pattern in patterns for each in sorted(ROOT.glob(f"tests/{pattern}"))]
     names = [each.relative_to(ROOT) for each in files if "import resource" not in each.read_text()]
     pytest_ = ["-m", "pytest", "-q", "-p", "no:cacheprovider", "-p", "buquet.testing.plugin"]
-    pytest_ += ["-k", "not moto", "-m", "not long and not no_wine"]
+    pytest_ += ["-k", "not moto", "-m", "(not long or on_wine) and not no_wine"]
 
     halves = [
         windows.start(*pytest_, f"--basetemp=Z:{tmp_path}/{half}", *names[half::2], folder=ROOT)

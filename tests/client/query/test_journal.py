@@ -346,6 +346,7 @@ def play(bucket, chance):
         bucket.clock.advance(seconds=chance.choice([0.3, 3, 70]))
 
 
+@pytest.mark.each_value_once
 @pytest.mark.usefixtures("is_small")
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("scheduled", [0, 60], ids=["small index", "large index"])
@@ -369,6 +370,7 @@ def test_lists_are_complete_and_in_order_whoever_has_changed_the_tasks(bucket, s
         assert listed_ids == sorted(task.id for task in bucket.stored(**filters))
 
 
+@pytest.mark.each_value_once
 @pytest.mark.usefixtures("is_small")
 @pytest.mark.parametrize(
     ("input", "filters"),

@@ -22,6 +22,7 @@ from buquet.core import codec, index, keys
 from buquet.testing import FakeClock
 from tests.dashboard.browser import ids_on, open_page
 from tests.support.large_queue import LargeQueue
+from tests.support.marks import heavy
 from tests.support.workers import claim_task
 
 HOUR = 3600
@@ -194,7 +195,7 @@ def parses_for_a_page(queue: Queue, status: str) -> int:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("status", ["completed", "pending", "failed"])
+@pytest.mark.parametrize("status", ["completed", "pending", heavy("failed")])
 def test_the_first_page_of_a_copied_store_costs_no_more_if_that_is_larger(
     tmp_path: Path, clock: FakeClock, status: str
 ) -> None:

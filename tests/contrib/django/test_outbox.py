@@ -670,6 +670,7 @@ with connection.execute_wrapper(watch):
 """
 
 
+@pytest.mark.each_value_once
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("steps", "stored"),

@@ -44,11 +44,13 @@ def old(tmp_path):
     return fill(tmp_path / "queue.db")
 
 
+@pytest.mark.on_wine
 @pytest.mark.long
 def test_a_new_file_is_compact(tmp_path):
     assert overhead(fill(tmp_path / "queue.db")) < 2
 
 
+@pytest.mark.on_wine
 @pytest.mark.long
 def test_an_old_file_is_converted_only_on_request_and_while_nobody_uses_it(old):
     query(old, "CREATE VIEW own AS SELECT * FROM buquet_objects ORDER BY key")
@@ -68,6 +70,7 @@ def test_an_old_file_is_converted_only_on_request_and_while_nobody_uses_it(old):
     assert query(old, "PRAGMA journal_mode") == [("wal",)]
 
 
+@pytest.mark.on_wine
 @pytest.mark.long
 def test_a_killed_conversion_loses_nothing_and_can_be_repeated(old):
     before = rows(old)

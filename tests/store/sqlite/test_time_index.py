@@ -69,6 +69,7 @@ def test_ten_times_the_history_takes_at_most_twice_the_steps_and_the_index_chang
     assert expired == sorted(set(expired), reverse=True)
 
 
+@pytest.mark.on_wine
 def test_a_list_of_the_only_archived_task_reads_no_others(tmp_path):
     def ask(queue):
         assert len(list(queue.list("archived"))) == 1
@@ -100,6 +101,7 @@ def work(path):
         worker.run(burst=True)
 
 
+@pytest.mark.on_wine
 @pytest.mark.parametrize("act", [sweep, work, compact])
 def test_an_old_file_gains_the_index_but_not_from_a_submit(old, act):
     assert not has_index(old)
@@ -109,6 +111,7 @@ def test_an_old_file_gains_the_index_but_not_from_a_submit(old, act):
     assert has_index(old)
 
 
+@pytest.mark.on_wine
 @pytest.mark.parametrize(
     ("name", "value"), [("MAX_BYTES_INDEXED_IN_USE", 100_000), ("free_space", lambda _: 4096)]
 )
@@ -122,6 +125,7 @@ def test_a_large_file_or_a_nearly_full_disk_is_left_alone(old, monkeypatch, name
     assert ("buquet compact" in advice) == (name == "MAX_BYTES_INDEXED_IN_USE")
 
 
+@pytest.mark.on_wine
 def test_a_kill_or_a_full_disk_during_the_build_loses_nothing(old, caplog):
     query(old, "VACUUM")
     before = rows(old)

@@ -120,3 +120,29 @@ def test_durations_include_the_cpu_time_of_child_processes(tmp_path):
     report = run("cpu_times", code, tmp_path, '"$@" --durations=1')
 
     assert float(re.search(r"by file.*\n +(\S+) s  test_it.py", report)[1]) >= 0.3
+
+
+TIERS = """
+import pytest
+
+def test_quick(): ...
+
+@pytest.mark.each_value_once
+@pytest.mark.parametrize("store", ["postgres", "seaweed"])
+@pytest.mark.parametrize("size", [1, 2, 3])
+def test_server(store, size): ...
+"""
+
+
+@pytest.mark.parametrize(
+    ("tier", "cases"),
+    [
+        ("not long", {"quick"}),
+        ("long and not heavy", {"server[1-postgres]", "server[2-seaweed]", "server[3-postgres]"}),
+        ("heavy", {"server[1-seaweed]", "server[2-postgres]", "server[3-seaweed]"}),
+    ],
+)
+def test_servers_make_a_test_long_and_repeated_values_make_it_heavy(tmp_path, tier, cases):
+    report = run("tiers", TIERS, tmp_path, f'"$@" --collect-only -m "{tier}"')
+
+    assert set(re.findall(r"::test_(.+)", report)) == cases

@@ -1,8 +1,11 @@
 """Apply the rule that divides the tests into quick, long and heavy. See CONTRIBUTING.md."""
 
+from collections import defaultdict
 from pathlib import Path
 
 import pytest
+
+from tests.support.marks import covering
 
 TESTS = Path(__file__).parents[2]
 
@@ -26,6 +29,7 @@ def pytest_ignore_collect(collection_path, config):
 
 @pytest.hookimpl(tryfirst=True)  # before `-m` selects by these marks
 def pytest_collection_modifyitems(items):
+    _mark_repeats_as_heavy(items)
     long_files = set(filter(_is_in_long_directory, {item.path for item in items}))
     for item in items:
         if item.path in long_files or _has_long_fixture(item) or item.get_closest_marker("heavy"):
@@ -34,6 +38,18 @@ def pytest_collection_modifyitems(items):
             item.add_marker(pytest.mark.timeout(LONG_TIMEOUT_SECONDS))
     # The longest tests start first, or one of them would finish the run alone.
     items.sort(key=lambda item: not item.nodeid.startswith("tests/integration/"))
+
+
+def _mark_repeats_as_heavy(items):
+    """For tests marked `each_value_once`, leave in CI only enough cases to try every value."""
+    cases_by_test = defaultdict(dict)
+    for item in items:
+        if item.get_closest_marker("each_value_once") and not item.get_closest_marker("heavy"):
+            values = {(name, repr(value)) for name, value in item.callspec.params.items()}
+            cases_by_test[item.function][item] = values
+    for cases in cases_by_test.values():
+        for item in cases.keys() - covering(cases):
+            item.add_marker(pytest.mark.heavy)
 
 
 def _is_in_long_directory(path):
