@@ -75,7 +75,7 @@ def test_no_entry_is_deleted_without_its_record(seeds: range) -> None:
     assert seen.keys() >= {"records", "pruned records", "deletes before the start"}
 
 
-@pytest.mark.parametrize("seeds", quarter_in_ci(range(60)), ids=str)
+@pytest.mark.parametrize("seeds", quarter_in_ci(range(80)), ids=str)
 def test_tenants_lose_no_task_and_leave_no_thread_idle(seeds: range) -> None:
     seen: Counter[str] = Counter()
     for seed in seeds:
