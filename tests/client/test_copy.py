@@ -587,3 +587,45 @@ def test_recreated_source_does_not_overwrite_unfinished_backup_task(
 
     assert copy().conflicts == [keys.batch_key(waiting.batch_id)]
     assert target.main.get(waiting.id) == waiting
+
+
+def test_schedule_that_was_unreadable_during_a_copy_is_updated_by_the_next(source, target, copy):
+    source.main.schedules.save("nightly", "ok", cron="@yearly")
+    copy()
+    source.main.schedules.disable("nightly")
+    key = keys.schedule_key("nightly")
+    body = source.store.get(key).body
+    source.store.put(key, b"{")
+    assert copy().errors == [key]
+    source.store.put(key, body)
+
+    report = copy()
+
+    assert report.conflicts == []
+    assert [each.is_enabled for each in target.main.schedules] == [False]
+
+
+def test_copy_of_changed_batch_does_not_rewrite_its_index_entries(source, target, copy, clock):
+    first, second, _ = source.main.submit_many([("ok", None)] * 3)
+    source.main.cancel(first.id)
+    copy()
+    copied_entries = target.index()
+    clock.advance(minutes=5)
+    source.main.cancel(second.id)
+    store = FaultyStore(target.store)
+
+    source.main.copy_to(target.queue(store))
+
+    assert target.tasks() == source.tasks()
+    assert not copied_entries & {call.key for call in store.calls if call.op == "put"}
+
+
+def test_copy_looks_for_forgotten_inputs_only_in_batches_that_forget(clock):
+    def count_target_reads(**options):
+        queue = World(clock).queue()
+        queue.submit("ok", **options)
+        store = FaultyStore(MemoryStore(clock))
+        queue.copy_to(Queue(store))
+        return sum(call.op == "get" for call in store.calls)
+
+    assert count_target_reads() < count_target_reads(forget_input="ended")

@@ -20,6 +20,7 @@ from buquet import (
     PermanentError,
     Queue,
     Registry,
+    StoreUnavailable,
     TaskCancelled,
     TaskExpired,
     UniqueConflict,
@@ -500,3 +501,28 @@ def test_dependencies_are_read_in_parallel_only_on_a_remote_store(is_remote):
     assert not checked_batch.waiting
     assert len(reading_threads) == len(parents)
     assert (set(reading_threads) != {threading.current_thread()}) == is_remote
+
+
+def test_replay_with_dependents_skips_those_that_expired_with_another_dependency(site, queue):
+    cancelled = queue.submit("ok")
+    late = queue.submit("ok", ttl=1)
+    join = queue.submit("ok", depends_on=[cancelled, late])
+    site.clock.advance(seconds=2)
+    site.sweeper().sweep_once()
+    queue.cancel(cancelled.id)
+
+    report = queue.replay_many([cancelled.id], dependents=True)
+
+    assert ([task.id for task in report.changed], report.errors) == ([cancelled.id], {})
+    assert queue.get(join.id).status == "expired"
+
+
+@pytest.mark.parametrize("options", [{}, {"unique": "key"}], ids=["plain", "unique"])
+def test_submit_fails_if_recording_dependencies_takes_over_half_an_hour(site, queue, options):
+    parent = queue.submit("ok")
+    queue.ledger.observers.append(lambda _: site.clock.advance(minutes=31))
+
+    with pytest.raises(StoreUnavailable, match="half an hour"):
+        queue.submit("ok", depends_on=parent, **options)
+
+    assert site.statuses().keys() == {parent.id}

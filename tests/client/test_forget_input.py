@@ -13,6 +13,7 @@ from buquet import (
     Sweeper,
     Worker,
 )
+from buquet.core.forgetting import PADDING
 from buquet.store import MemoryStore, walk
 from buquet.testing import FakeClock
 from tests.support.helpers import cancel_before_the_payload_is_read
@@ -173,3 +174,12 @@ def test_input_forgotten_during_copy_is_not_reported_as_corruption(memory_store,
 
     assert queue.copy_to(target).errors == []
     assert target.get(task.id).is_input_forgotten
+
+
+def test_batch_loses_its_padding_once_its_inputs_are_forgotten(world, queue):
+    task = queue.submit("ok", SECRET, forget_input="ended")
+    assert world.store.get(world.place_of(task)).body.startswith(PADDING)
+
+    queue.cancel(task.id)
+
+    assert len(world.store.get(world.place_of(task)).body) < len(PADDING)

@@ -88,3 +88,14 @@ def test_a_shared_header_that_middleware_removes_reaches_no_prepared_call(shop):
     [task] = shop.queue.submit_many([shop.declare().prepare()], headers={"secret": "1", "run": "7"})
 
     assert task.headers == {"run": "7"}
+
+
+def test_middleware_may_remove_the_only_shared_header(shop):
+    @shop.queue.middleware
+    def scrub(submission):
+        submission.headers.pop("secret", None)
+        yield
+
+    [task] = shop.queue.submit_many([shop.declare().prepare()], headers={"secret": "1"})
+
+    assert task.headers == {}

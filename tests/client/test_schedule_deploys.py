@@ -194,3 +194,18 @@ def test_sync_reads_no_workers_if_every_stored_schedule_is_declared():
     _record_owners(world.queue(store), [app], [schedule])
 
     assert not [call for call in store.calls if call.key.startswith(keys.WORKERS)]
+
+
+def test_restart_of_unchanged_app_does_not_rewrite_schedule_owners(world, queue):
+    deploys = []
+    for name in ("billing", "shop"):
+        schedule = queue.schedules.save(name, name, cron="@daily")
+        app = Owner(name=name, task_types=(name,), declared={name: fingerprint(schedule)})
+        _record_owners(queue, [app], [schedule])
+        deploys.append((app, schedule))
+    store = FaultyStore(world.store)
+
+    for app, schedule in deploys:
+        _record_owners(world.queue(store), [app], [schedule])
+
+    assert not [call for call in store.calls if call.op == "put"]

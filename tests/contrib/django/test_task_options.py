@@ -22,7 +22,7 @@ from django.db import transaction
 from django.test import override_settings
 from django.utils.functional import SimpleLazyObject
 
-from buquet import ConfigurationError, Limit, Queue
+from buquet import ConfigurationError, Limit, Queue, Submission
 from buquet.client.schedule_sync import sync_schedules
 from buquet.contrib.django import get_queue, results, submit_on_commit, tasks
 from buquet.contrib.django.compat import BaseTaskBackend, InvalidTask
@@ -280,6 +280,22 @@ def test_a_call_in_the_store_of_another_backend_is_logged(caplog: pytest.LogCapt
 
     assert stored.max_retries == 3
     assert "get_queue('far')" in caplog.text
+
+
+def test_shared_headers_override_declared_headers_but_not_those_of_middleware(
+    deploy: Deploy,
+) -> None:
+    jobs = deploy("@tasks.options(headers={'team': 'declared'})\n@task\ndef job(): ...")
+    queue = get_queue()
+
+    @queue.middleware
+    def add_user(submission: Submission) -> Iterator[None]:
+        submission.headers.setdefault("user", "middleware")
+        yield
+
+    [stored] = queue.submit_many([jobs.job.prepare()], headers={"team": "shared", "user": "shared"})
+
+    assert stored.headers == {"team": "shared", "user": "middleware"}
 
 
 # --- schedules
