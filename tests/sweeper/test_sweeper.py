@@ -351,6 +351,7 @@ def test_an_entry_that_its_batch_has_left_behind_is_deleted(world: World, queue:
 
     assert figures(report) == {"visited": 1, "tidied": 1}
     assert world.ready() == []
+    assert report.backlog == {}
 
 
 def test_an_entry_without_a_batch_is_left_alone_for_an_hour(world: World, queue: Queue) -> None:

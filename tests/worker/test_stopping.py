@@ -14,9 +14,9 @@ from datetime import timedelta
 import pytest
 from attrs import evolve
 
-from buquet import Queue, TaskStatus, Worker
+from buquet import Limit, Queue, TaskStatus, Worker
 from buquet.clock import SystemClock
-from buquet.core.keys import BATCHES
+from buquet.core.keys import BATCHES, LIMITS
 from buquet.store import Conflict, MemoryStore, Stored
 from buquet.testing import FakeClock, FaultyStore
 from buquet.worker.jobs import Claim
@@ -269,3 +269,14 @@ def test_a_withdrawn_claim_that_had_to_run_alone_blocks_no_other():
 
     with dispatcher.scheduling() as scheduler:
         assert not scheduler.verdict("ok").reason
+
+
+def test_stopping_worker_frees_its_slot_of_a_shared_limit(world, queue):
+    worker = Worker(queue, threads=1, check=False)
+    worker.task("job", limit=Limit("api", concurrency=1))(lambda _: worker.stop())
+    queue.submit("job")
+
+    worker.run()
+
+    [record] = world.store.list(LIMITS)
+    assert worker.id.encode() not in world.store.get(record.key).body

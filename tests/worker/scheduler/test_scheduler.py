@@ -137,3 +137,9 @@ def test_exhausted_rate_limit_is_forgotten_once_it_has_room_again(seconds, is_re
     driver.scheduler.limit_requests.release_idle_slots()
 
     assert driver.scheduler._grants.knows("a") == is_remembered
+
+
+def test_heartbeat_renews_only_the_limits_in_which_the_worker_holds_slots():
+    driver = Driver(("claim", "locked", "concurrency"), ("claim", "hourly", "rate"))
+
+    assert driver.scheduler.status().limits == ("concurrency",)

@@ -1,5 +1,7 @@
 """Which entries stay in memory, and when the others are listed again."""
 
+import pytest
+
 from buquet.core.slots import LimitRecord
 from buquet.worker.messages import ScanKind
 from buquet.worker.scheduler.backlog import table
@@ -26,3 +28,15 @@ def test_waiting_lane_is_refilled_when_an_evicted_entry_can_start(
     assert ScanKind.REFILL in driver.scheduler.plan().scans
     driver.scan(ScanKind.REFILL)
     assert driver.order() == [27]
+
+
+@pytest.mark.parametrize(("backlog_size", "order"), [(100, [1, 0]), (1, [0, 1])])
+def test_distant_deadline_goes_first_only_if_the_backlog_puts_it_at_risk(backlog_size, order):
+    driver = Driver()
+    driver.usage.note_duration("plain", 60)
+    driver.submit(size=backlog_size)
+    driver.submit(ttl=1000)
+
+    driver.scan()
+
+    assert driver.order() == order

@@ -64,3 +64,34 @@ def test_tasks_with_a_shared_limit_are_not_prefetched():
     reserved = driver.scheduler.reservations.reserve("", 2 * [task("locked")], "a", is_next=True)
 
     assert len(reserved.tasks) == 1
+
+
+@pytest.mark.parametrize(("urgent_key", "claims"), [("other", 1), ("a", 2)])
+def test_old_batch_leaves_a_thread_to_an_urgent_batch_under_another_limit(urgent_key, claims):
+    driver = Driver(("submit", "locked", ",l=a"), ("scan",))
+    scheduler = driver.scheduler
+    scheduler.reads.begin(scheduler.order.first())
+    requests = scheduler.limit_requests
+    request = LimitRequest("a", Limit("locked", concurrency=2), "locked", tasks=2)
+    assert requests.begin(request)
+    requests.end(request, requests.decide_write(request, LimitRecord(), 0))
+    driver.submit("locked", f",l={urgent_key}", ttl=5)
+    driver.scan()
+
+    reserved = scheduler.reservations.reserve(
+        driver.index[0], 2 * [task("locked")], "a", is_next=True
+    )
+
+    assert len(reserved.tasks) == claims
+
+
+def test_lost_claim_reopens_a_rate_limit_that_was_found_exhausted_meanwhile():
+    driver = Driver(("ask", "hourly", "a", LimitRecord()))
+    scheduler = driver.scheduler
+    reserved = scheduler.reservations.reserve("", [task("hourly")], "a", is_next=True)
+    driver.ask("hourly", "a", LimitRecord(last_start=NOW))
+    assert scheduler.verdict("hourly", "a").is_long_wait
+
+    scheduler.reservations.settle(reserved, 0)
+
+    assert scheduler.verdict("hourly", "a").room == 1
