@@ -6,7 +6,15 @@ from random import Random
 from uuid import UUID, uuid4
 
 import pytest
-from pydantic import BaseModel, Field, SecretStr, create_model, model_validator
+from pydantic import (
+    BaseModel,
+    Field,
+    SecretStr,
+    create_model,
+    field_serializer,
+    field_validator,
+    model_validator,
+)
 
 from buquet import LossyValueWarning, Registry, Worker
 from buquet.core import codec, defaults, transitions
@@ -188,3 +196,21 @@ def test_join_is_deferred_if_result_sets_a_field_unknown_to_its_code(tasks, fee,
     Worker(tasks.queue, tasks, check=False).run(burst=True)
 
     assert tasks.queue.get(join.id).history[-1].event == event
+
+
+def test_unset_optional_field_is_stored_if_its_serializer_gives_it_a_value(tasks):
+    class Note(BaseModel):
+        text: str | None = None
+
+        @field_serializer("text")
+        def blank_if_missing(self, text):
+            return text or ""
+
+        @field_validator("text")
+        @classmethod
+        def missing_if_blank(cls, text):
+            return text or None
+
+    task = echo(tasks, Note).submit(Note())
+
+    assert task.input == {"value": {"text": ""}}

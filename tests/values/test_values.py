@@ -11,7 +11,7 @@ from typing import Annotated, Any, ClassVar, Literal
 from uuid import UUID
 
 import pytest
-from pydantic import AwareDatetime, BaseModel, HttpUrl
+from pydantic import AwareDatetime, BaseModel, Field, HttpUrl
 from typing_extensions import TypeAliasType
 
 from buquet import InvalidPayload, LossyValueWarning, PayloadTooLarge
@@ -219,6 +219,7 @@ def test_value_that_would_not_round_trip_is_rejected(tasks, hint, value, says):
         (dict[date, int], {"soon": 1}, ".soon is not a valid"),
         (list[Line], [{"price": "1"}, {"price": "free"}], "[1].price is not a valid"),
         (Line, {}, ".price is missing"),
+        (Row, "seven", " is not a valid Row."),
         (Line | Paid, {"on": "soon"}, ".on is not a valid"),
         (Cents, {"amount": -1}, " is not a valid Cents: it is negative"),
         (Customer, {"customerId": "seven"}, ".customerId is not valid"),
@@ -315,3 +316,21 @@ def test_a_value_is_refused_as_soon_as_it_is_too_large(tasks, monkeypatch):
         echo(tasks, list[Line]).submit([*(Line(PRICE) for _ in range(40)), object()])
 
     assert refusal.value.size < 1010
+
+
+def test_union_in_a_model_uses_the_aliases_of_the_member_that_fits(tasks):
+    class Card(BaseModel):
+        number: str = Field(serialization_alias="cardNumber")
+
+    class Transfer(BaseModel):
+        iban: str = Field(serialization_alias="IBAN")
+
+    class Payment(BaseModel):
+        method: Card | Transfer
+
+    payment = Payment(method=Transfer(iban="DE02"))
+    function = echo(tasks, Payment)
+
+    finished(tasks, function.submit(payment))
+
+    assert function.received == [payment]
