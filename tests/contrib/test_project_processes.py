@@ -193,7 +193,6 @@ FLASK_WITH_DEFAULT = FLASK | {
 }
 
 
-@pytest.mark.each_value_once
 @pytest.mark.parametrize(
     ("manage", "command"),
     [

@@ -45,7 +45,9 @@ def _mark_repeats_as_heavy(items):
     cases_by_test = defaultdict(dict)
     for item in items:
         if item.get_closest_marker("each_value_once") and not item.get_closest_marker("heavy"):
-            values = {(name, repr(value)) for name, value in item.callspec.params.items()}
+            values = {(name, repr(value)) for name, value in _parameters(item).items()}
+            if not values:
+                raise pytest.UsageError(f"{item.nodeid}: each_value_once needs parameters.")
             cases_by_test[item.function][item] = values
     for cases in cases_by_test.values():
         for item in cases.keys() - covering(cases):
@@ -56,8 +58,12 @@ def _is_in_long_directory(path):
     return any(path.is_relative_to(TESTS / name) for name in LONG_DIRECTORIES)
 
 
+def _parameters(item):
+    return item.callspec.params if hasattr(item, "callspec") else {}
+
+
 def _has_long_fixture(item):
-    parameters = item.callspec.params if hasattr(item, "callspec") else {}
+    parameters = _parameters(item)
     fixtures = set(item.fixturenames) - parameters.keys()
     values = {each for each in parameters.values() if isinstance(each, str)}
     return bool(fixtures & LONG_FIXTURES or values & SERVERS)
