@@ -96,8 +96,9 @@ class QueueConfig:
             yield checks.Warning(text, id="buquet.W001")
         if not isinstance(self._enqueue_on_commit, bool):
             setting = self._setting_name("ENQUEUE_ON_COMMIT")
-            text = f"{setting} must be True or False, not {self._enqueue_on_commit!r}."
-            yield checks.Error(text, id="buquet.E001")
+            text = f"{setting} = {self._enqueue_on_commit!r} has no effect. Use True or False."
+            # An error would stop every command of a site that kept the key from another backend.
+            yield checks.Warning(text, id="buquet.W001")
         try:
             Registry(**self._select_options(_SUBMIT_OPTIONS | HANDLER_ONLY_OPTIONS))
             _queue = self.queue

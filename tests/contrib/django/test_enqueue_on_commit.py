@@ -179,11 +179,11 @@ def test_only_an_unset_or_invalid_setting_warns(
 
 
 @pytest.mark.parametrize("value", [True, False, "False", 1, None])
-def test_the_check_accepts_only_a_boolean(value):
+def test_a_value_that_is_not_a_boolean_warns_without_stopping_commands(value):
     with backend_settings(ENQUEUE_ON_COMMIT=value):
-        ids = [message.id for message in run_checks()]
+        messages = [(message.id, message.is_serious()) for message in run_checks()]
 
-    assert ids == ([] if isinstance(value, bool) else ["buquet.E001"])
+    assert messages == ([] if isinstance(value, bool) else [("buquet.W001", False)])
 
 
 def test_the_check_says_where_the_setting_belongs():
