@@ -102,6 +102,7 @@ def number(queue):
         "id,task_id\n1,{whole}\n{number},\n",
         "id;task_id\n{number};{short}\n",
         "{number}\tAnn\n",
+        "added\tname\n{number}\tAnn\n",
         "1\t{whole}\n",
         "2026-01-05 {short}\n",
         "c0ffee\t{whole}\n",
@@ -126,6 +127,17 @@ def test_eight_digits_are_an_id_even_before_other_columns(cli, queue, rest):
 
     assert result.exit_code == 0
     assert [each.id for each in queue.list("cancelled")] == [task.id]
+
+
+@pytest.mark.parametrize("line", ["{}\tpending\n", "{} # bad\n", '"{}","Ann"\n'])
+def test_a_number_in_a_column_of_short_ids_is_an_id(cli, queue, number, line):
+    while (short := queue.submit("a").id[:7]).isdecimal() or short.isalpha():
+        pass
+
+    result = cli("cancel", "-", input=line.format(number) + line.format(short))
+
+    assert result.exit_code == 0
+    assert {task.id[:4] for task in queue.list("cancelled")} == {number, short[:4]}
 
 
 def test_a_row_number_is_not_taken_for_a_dependency(cli, queue, number):
