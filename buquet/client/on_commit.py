@@ -115,7 +115,7 @@ def _store_in_parallel(calls: Sequence[Call]) -> None:
             slow_start.record_finish(
                 oldest.size,
                 seconds=oldest.queue.store.clock.monotonic() - started_at.pop(oldest),
-                give_up_after=oldest.queue.store.give_up_after,
+                give_up_after=oldest.queue.ledger.store.give_up_after,
             )
     except Exception:
         for finish in under_way.values():  # or nobody could say whether these calls are stored

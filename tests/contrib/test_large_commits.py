@@ -32,6 +32,7 @@ from buquet.contrib import sqlalchemy
 from buquet.contrib.django import callbacks, compat, get_queue, queues, submit_on_commit
 from buquet.contrib.django.outbox import backlog, commit, table
 from buquet.errors import StoreUnclear
+from buquet.store.base import REQUIRED_MEMBERS
 from tests.contrib.buckets import ALIASES, WatchedBucket, new_buckets, number_in
 from tests.contrib.django.project.outbox import outbox_installed
 from tests.contrib.django.project.settings import BACKEND
@@ -108,6 +109,18 @@ def test_a_large_commit_is_stored_in_parallel_with_due_times_in_order(site, call
     due_times = [queue.get(task_id).available_at for task_id in ids]
     assert due_times == sorted(set(due_times))
     assert due_times[-1] <= queue.now()
+
+
+def test_a_large_commit_needs_only_the_required_members_of_a_store(world):
+    inner = world.queue().store
+    members = {name: getattr(inner, name) for name in REQUIRED_MEMBERS}
+    queue = Queue(type("OwnStore", (), {**members, "bucket": "tasks"})())
+
+    with Session() as session, session.begin():
+        for number in range(20):
+            sqlalchemy.submit_on_commit(("count", number, {}), session=session, queue=queue)
+
+    assert sorted(task.input for task in queue.list()) == list(range(20))
 
 
 @pytest.mark.parametrize("calls_in_savepoint", [1, 5])
