@@ -6,6 +6,7 @@ import logging
 import random
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextvars import ContextVar
 from datetime import datetime, timedelta
 from functools import partial
 from typing import Any, Literal, Self, Unpack, cast, overload
@@ -48,6 +49,10 @@ from buquet.store.location import is_bucket
 from buquet.store.patience import new_operation, with_shared_deadline
 
 logger = logging.getLogger(__name__)
+
+_copy_to_submit: ContextVar[Item | None] = ContextVar("buquet_copy_to_submit", default=None)
+"""Carries `scheduled_for` from `resubmit` to `submit`. A new argument would break subclasses that
+override `submit`."""
 
 
 class ReplayManyOptions(Filters, Deadline, total=False):
@@ -168,15 +173,11 @@ class Queue:
             SubmitUnclear: if it is unclear whether the task is stored.
             StoreError: if the task is not stored.
         """
-        return self._submit(task_type, input, options)
-
-    def _submit(
-        self,
-        task_type: str,
-        input: Any,
-        options: SubmitOptions,
-        scheduled_for: datetime | None = None,
-    ) -> Task:
+        scheduled_for = None
+        copy = _copy_to_submit.get()
+        if copy and copy.declared_type == task_type:
+            scheduled_for = copy.scheduled_for
+            _copy_to_submit.set(None)  # or tasks from middleware and handlers would inherit it
         with self._deferring_runs():
             # A unique submit may expire the task that had its key, which makes hooks due.
             with (
@@ -578,10 +579,11 @@ class Queue:
         """
         task = self.ledger.fill(self._change(task_id, "resubmit", None))
         copy = self.intake.copy_of(task, options)
-        input = copy.input_with_default_flags
-        if copy.scheduled_for:  # `submit`, which a subclass may override, has no option for it
-            return self._submit(task.declared_type, input, copy.options, copy.scheduled_for)
-        return self.submit(task.declared_type, input, **copy.options)
+        token = _copy_to_submit.set(copy)
+        try:
+            return self.submit(task.declared_type, copy.input_with_default_flags, **copy.options)
+        finally:
+            _copy_to_submit.reset(token)
 
     def resubmit_many(
         self,
