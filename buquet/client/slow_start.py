@@ -6,8 +6,10 @@ import math
 
 from attrs import define, field
 
-MAX_FAST_SECONDS = 1.25
-"""A call that takes longer than this is slow, whatever `give_up_after` is."""
+MAX_FAST_SECONDS = 2.5
+"""A call that takes longer than this is slow, whatever `give_up_after` is. Twice this is the
+default connect timeout. With much less, every call that opens a connection to a distant store would
+count as slow, and a commit could outlast the web server's timeout."""
 
 FAST_SHARE_OF_GIVE_UP = 0.375
 """A call is also slow if it takes more than this share of `give_up_after`. The load can double

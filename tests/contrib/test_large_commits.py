@@ -231,6 +231,21 @@ def test_calls_that_share_a_bottleneck_finish_in_time(clock, give_up_after, shar
     assert max(cpu.latencies) < give_up_after
 
 
+@pytest.mark.parametrize("give_up_after", [None, 5])
+def test_handshakes_with_a_distant_store_do_not_make_a_commit_sequential(clock, give_up_after):
+    queue = Bottleneck(clock, give_up_after).queue
+    call_seconds = 5 * 0.3  # round trips for a new connection and the writes
+    begun_at = clock.monotonic()
+
+    def start(_):
+        ends_at = clock.monotonic() + call_seconds
+        return lambda: clock.advance(seconds=ends_at - clock.monotonic())
+
+    on_commit.store_calls([SimulatedCall(queue, 10, start) for _ in range(31)], 31)
+
+    assert clock.monotonic() - begun_at == pytest.approx(len([1, 2, 4, 8, 16]) * call_seconds)
+
+
 def test_fast_small_calls_do_not_let_large_inputs_start_together(clock):
     uplink = Bottleneck(clock, give_up_after=2)
     sizes = ([100] * 30 + [500_000] * 20) * 2
