@@ -246,18 +246,22 @@ def _ambiguous_first_fields(text: str) -> list[re.Pattern[str]]:
     lines = [line.strip(" \r\"'") for line in text.split("\n")]
     if any(_WHOLE_ID.search(line) and not _WHOLE_ID.match(line) for line in lines):
         return [_NUMBER_OR_DATE, _SHORT_ID]  # the task ids are in a later column
-    if any(_starts_with_hexadecimal_id(line) for line in lines):
-        return []  # the first column holds ids, and some of those have no letter
+    if _has_ids_in_first_column(lines):
+        return []  # some ids have no letter
     if any(_FIELD_SEPARATOR.search(line) and not _CSV_HEADING.fullmatch(line) for line in lines):
         return [_NUMBER_OR_DATE]
     return []
 
 
-def _starts_with_hexadecimal_id(line: str) -> bool:
-    """Return whether a line's first field is an id that can't be a number, a date or a heading."""
-    first = _FIELD_SEPARATOR.split(line, maxsplit=1)[0].rstrip("\"'")
-    is_number_or_word = _NUMBER_OR_DATE.fullmatch(first) or first.isalpha()
-    return bool(_SHORT_ID.fullmatch(first)) and not is_number_or_word
+def _has_ids_in_first_column(lines: list[str]) -> bool:
+    """Return whether the first fields look like ids that were cut to one length.
+
+    A letter alone doesn't show that, because a column of order numbers may include `1002A`.
+    """
+    fields = (_FIELD_SEPARATOR.split(line, maxsplit=1)[0].rstrip("\"'") for line in lines)
+    values = [field for field in fields if _SHORT_ID.fullmatch(field) and not field.isalpha()]
+    has_one_length = len({len(value) for value in values}) == 1
+    return has_one_length and not all(map(_NUMBER_OR_DATE.fullmatch, values))
 
 
 def _csv_rows(text: str) -> Iterator[list[str]]:

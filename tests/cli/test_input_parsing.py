@@ -102,7 +102,9 @@ def number(queue):
         "id,task_id\n1,{whole}\n{number},\n",
         "id;task_id\n{number};{short}\n",
         "{number}\tAnn\n",
-        "added\tname\n{number}\tAnn\n",
+        "feed\tname\n{number}\tAnn\n",
+        "{number},{short}\n1002A,{short}\n",
+        "{number},{short}\nf8363df9\n",
         "1\t{whole}\n",
         "2026-01-05 {short}\n",
         "c0ffee\t{whole}\n",
@@ -130,14 +132,16 @@ def test_eight_digits_are_an_id_even_before_other_columns(cli, queue, rest):
 
 
 @pytest.mark.parametrize("line", ["{}\tpending\n", "{} # bad\n", '"{}","Ann"\n'])
-def test_a_number_in_a_column_of_short_ids_is_an_id(cli, queue, number, line):
+def test_a_number_in_a_column_of_short_ids_is_an_id(cli, queue, line):
+    while not (number := queue.submit("a").id[:7]).isdecimal():
+        pass
     while (short := queue.submit("a").id[:7]).isdecimal() or short.isalpha():
         pass
 
     result = cli("cancel", "-", input=line.format(number) + line.format(short))
 
     assert result.exit_code == 0
-    assert {task.id[:4] for task in queue.list("cancelled")} == {number, short[:4]}
+    assert {task.id[:7] for task in queue.list("cancelled")} == {number, short}
 
 
 def test_a_row_number_is_not_taken_for_a_dependency(cli, queue, number):
