@@ -716,6 +716,24 @@ def test_a_task_that_a_resubmitted_run_submits_has_no_planned_time() -> None:
     assert seen == [run.available_at, None]
 
 
+def test_a_task_that_middleware_submits_during_a_resubmit_has_no_planned_time() -> None:
+    queue = World().queue()
+    queue.schedules.save("books", "close", cron="59 23 * * *")
+    queue.schedules.plan(timedelta(days=1))
+    [run] = queue.list()
+    follow_ups = []
+
+    @queue.middleware
+    def follow_up(submission):
+        yield
+        if submission.tasks[0].input is None:
+            follow_ups.append(queue.submit("close", "next part"))
+
+    copy = queue.resubmit(queue.cancel(run.id).id)
+
+    assert [task.scheduled_for for task in (copy, *follow_ups)] == [run.available_at, None]
+
+
 def test_scheduled_for_is_none_unless_a_schedule_planned_the_task() -> None:
     queue = World().queue()
     queue.schedules.save("books", "close", cron="@yearly")
