@@ -13,4 +13,5 @@ RELEASES = (
     "390e16cd",  # 0.6.0, format 3 with forgotten inputs, chosen queues and kept progress
     "31cb4ca3",  # 0.7.0, format 3 with a journal, timed pauses and tenants
     "f10c27e3",  # 0.8.0, format 3 with the name of a custom store
+    "da5b95b1",  # 0.9.0, format 3 with the planned times of scheduled runs
 )

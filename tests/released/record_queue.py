@@ -32,6 +32,7 @@ has_outbox = find_spec("buquet.contrib") and find_spec(OUTBOX)
 is_0_6_or_later = hasattr(Task, "declared_type")
 is_0_7_or_later = hasattr(Queue, "on_cancelled")
 is_0_8_or_later = find_spec("buquet.store.plugins") is not None
+is_0_9_or_later = hasattr(Task, "scheduled_for")
 
 
 def submit(name, task_type="mail", padding="", **options):
@@ -336,6 +337,16 @@ def submit_for_tenants():
     ids["row of globex"] = row.using(delay=timedelta(seconds=5)).submit("globex").id
 
 
+def resubmit_a_scheduled_run():
+    """Leave a copy of a run. Only its history shows which time it was planned for."""
+    soon = clock.now() + timedelta(minutes=1)
+    queue.schedules.save("rent", "rent", {"name": "rent"}, every=timedelta(days=30), starts_at=soon)
+    queue.schedules.plan()
+    [run] = queue.list(task_type="rent")
+    ids["cancelled run"] = queue.cancel(run.id).id
+    ids["resubmitted run"] = queue.resubmit(run.id).id
+
+
 def objects_in(other_store):
     objects = {}
     for listed in other_store.list(""):
@@ -449,6 +460,8 @@ def record():
         pause_for_an_hour()
         submit_for_tenants()
         bucket = {"bucket": fill_a_bucket()}
+    if is_0_9_or_later:
+        resubmit_a_scheduled_run()
     crash_halfway()
     return snapshot() | outbox | bucket | backup
 

@@ -37,6 +37,7 @@ since_0_5 = pytest.mark.parametrize("release", RELEASES[5:])
 since_0_6 = pytest.mark.parametrize("release", RELEASES[6:])
 since_0_7 = pytest.mark.parametrize("release", RELEASES[7:])
 since_0_8 = pytest.mark.parametrize("release", RELEASES[8:])
+since_0_9 = pytest.mark.parametrize("release", RELEASES[9:])
 # Four tests list, write conditionally and delete. The others show nothing more of a store.
 STORES = ["memory", "sqlite", "seaweed"]
 
@@ -516,6 +517,16 @@ def test_a_backup_recognizes_a_custom_store_by_its_stored_name(old):
     assert report.deleted == ["pause of pigeon"]
     assert custom_store.get("locks/name").body == name
     assert backup.store.get("locks/name") is None
+
+
+@since_0_9
+def test_a_resubmitted_run_keeps_its_planned_time(old):
+    planned_time = old.tasks["cancelled run"]["available_at"]
+
+    old.assert_runs("rent", {"resubmitted run"})
+
+    assert old.tasks["resubmitted run"]["available_at"] != planned_time
+    assert plain(old.get("resubmitted run").scheduled_for) == planned_time
 
 
 @pytest.fixture
