@@ -14,7 +14,7 @@ from itertools import islice
 from logging import Logger
 from typing import Protocol
 
-from attrs import define, evolve
+from attrs import define, evolve, field
 
 from buquet.client.capture import Captured, logging_refusals, store
 from buquet.client.queue import Queue
@@ -26,7 +26,9 @@ from buquet.concurrency.threads import call_in_thread
 from buquet.core import id_runs
 from buquet.core.model import Task
 from buquet.core.transitions import Facts
-from buquet.errors import SubmitUnclear
+from buquet.errors import StoreError, StoreUnavailable, SubmitUnclear
+from buquet.ledger.payloads import MAX_INLINE_BYTES
+from buquet.store.bucket import CLOCK_PROBE_KEY
 from buquet.store.location import is_bucket
 from buquet.store.patience import new_operation
 
@@ -72,7 +74,7 @@ def is_remote(call: Call) -> bool:
 
 
 def store_calls(calls: Sequence[Call], remote_count: int) -> None:
-    """Store calls of one commit. After an error, start no more.
+    """Store calls of one commit. Stop at the first call that fails on its own.
 
     `remote_count` says how many calls of the whole commit go to buckets.
     """
@@ -86,7 +88,21 @@ def store_calls(calls: Sequence[Call], remote_count: int) -> None:
     with ExitStack() as stack:
         for queue in {call.queue for call in parallel_calls}:
             stack.enter_context(queue.hooks.running_pending_on_exit())
-        _store_in_parallel(parallel_calls)
+        try:
+            _store_in_parallel(parallel_calls)
+        except (StoreError, SubmitUnclear) as error:
+            # The first call ran alone, so repeating it would only double the wait in an outage.
+            repeatable = [call for call in parallel_calls[1:] if isinstance(call, DirectCall)]
+            if not any(call.write_error is error for call in repeatable):
+                raise
+            unfinished = [call for call in repeatable if not call.is_done]
+            unfinished[0].logger.warning(
+                "Storing a commit's tasks in parallel failed, so the remaining %d are stored one "
+                "by one: %s",
+                len(unfinished),
+                error.cause if isinstance(error, SubmitUnclear) else error,
+            )
+            _store_one_by_one(unfinished)
 
 
 def _store_in_parallel(calls: Sequence[Call]) -> None:
@@ -124,6 +140,48 @@ def _store_in_parallel(calls: Sequence[Call]) -> None:
         raise
 
 
+def _store_one_by_one(calls: Sequence[DirectCall]) -> None:
+    """Store the calls that are left after a parallel call has failed.
+
+    An upload that has timed out keeps draining from the network's buffers, so the next upload can
+    time out too, although it would succeed alone. Each abandoned upload therefore allows one more
+    try, as long as the store responds to a small request.
+    """
+    spare_tries = sum(call.size > MAX_INLINE_BYTES and call.has_timed_out for call in calls)
+    for position, call in enumerate(calls, start=1):
+        while not call.is_done:
+            if call.write_error and not _is_reachable(call.queue):
+                raise call.write_error
+            try:
+                finish = call.start(partial(_read_facts, call.queue, len(calls) - position))
+                finish()
+            except (StoreError, SubmitUnclear) as error:
+                can_repeat = error is call.write_error and call.has_timed_out and spare_tries > 0
+                if not can_repeat:
+                    raise
+                spare_tries -= 1
+
+
+def _is_timeout(error: StoreError | SubmitUnclear) -> bool:
+    """Return whether a write has failed without a response, which would have an error code."""
+    cause: BaseException | None = error
+    while isinstance(cause, StoreUnavailable | SubmitUnclear):
+        if getattr(cause, "code", None):
+            return False
+        cause = cause.__cause__
+    return not isinstance(cause, StoreError)
+
+
+def _is_reachable(queue: Queue) -> bool:
+    """Return whether a queue's store responds to a small request."""
+    try:
+        with shielded():
+            queue.store.get(CLOCK_PROBE_KEY)
+    except StoreError as error:  # a producer may have no permission to read
+        return not isinstance(error, StoreUnavailable)
+    return True
+
+
 def _unblocked_calls(window: dict[Call, frozenset[str]]) -> Iterator[Call]:
     """Yield the calls that share no batch with an earlier call.
 
@@ -159,6 +217,11 @@ class DirectCall:
     """Whether the call is stored, or its refusal is logged."""
     unclear_ids: tuple[str, ...] = ()
     """The id of its task, if it is unclear whether that is stored."""
+    write_error: StoreError | SubmitUnclear | None = field(default=None, init=False)
+    """Why `start` has failed to store the call. It is never an error from `on_stored`."""
+    has_timed_out: bool = field(default=False, init=False)
+    """Whether the last failed try got no response from the store."""
+    _unclear_tasks: list[Task] = field(factory=list, init=False)
 
     @property
     def batch_ids(self) -> frozenset[str]:
@@ -173,21 +236,49 @@ class DirectCall:
     def store(self) -> None:
         """Store the call in this thread."""
         with self._recording_outcome():
-            store(self.queue, self.captured.item, self.on_stored)
+            store(self.queue, self.captured.item, self._report_stored)
 
     def start(self, read_facts: Callable[[], Facts]) -> Finish:
-        """Start to store the call in another thread."""
-        write = partial(insert.store, self.queue.ledger, [self.captured.item], facts=read_facts())
+        """Start to store the call in another thread. This is safe to repeat after a failure."""
+        with self._recording_write_error():
+            facts = read_facts()
+        write = partial(
+            insert.store,
+            self.queue.ledger,
+            [self.captured.item],
+            facts=facts,
+            unclear_tasks=self._unclear_tasks,
+        )
         with shielded():
             stored: Future[list[Task]] = call_in_thread(new_operation().run, write, name="submit")
 
         def finish() -> None:
             with self._recording_outcome():
-                with shielded():
+                with self._recording_write_error(), shielded():
                     [task] = stored.result()
-                self.on_stored(task)
+                self._report_stored(task)
 
         return finish
+
+    def _report_stored(self, task: Task) -> None:
+        self._mark_done()  # first, or an error from `on_stored` would make the task look unstored
+        self.on_stored(task)
+
+    def _mark_done(self) -> None:
+        self.is_done = True
+        self.unclear_ids = ()
+        self.write_error = None
+
+    @contextmanager
+    def _recording_write_error(self) -> Iterator[None]:
+        try:
+            yield
+        except (StoreError, SubmitUnclear) as error:
+            self.has_timed_out = _is_timeout(error)
+            if isinstance(self.write_error, SubmitUnclear):  # that write may still take effect
+                raise self.write_error from error
+            self.write_error = error
+            raise
 
     @contextmanager
     def _recording_outcome(self) -> Iterator[None]:
@@ -197,7 +288,7 @@ class DirectCall:
         except SubmitUnclear as error:
             self.unclear_ids = error.task_ids
             raise
-        self.is_done = True
+        self._mark_done()
 
 
 def describe_unstored(calls: Sequence[DirectCall]) -> str:

@@ -24,6 +24,7 @@ from buquet import (
     SubmitUnclear,
     UniqueConflict,
     UnknownDependency,
+    Worker,
     connect,
 )
 from buquet.client import on_commit, slow_start
@@ -32,11 +33,14 @@ from buquet.contrib import sqlalchemy
 from buquet.contrib.django import callbacks, compat, get_queue, queues, submit_on_commit
 from buquet.contrib.django.outbox import backlog, commit, table
 from buquet.errors import StoreUnclear
+from buquet.handlers.options import OnConflict
+from buquet.ledger.payloads import MAX_INLINE_BYTES
 from buquet.store.base import REQUIRED_MEMBERS
 from tests.contrib.buckets import ALIASES, WatchedBucket, new_buckets, number_in
 from tests.contrib.django.project.outbox import outbox_installed
 from tests.contrib.django.project.settings import BACKEND
 from tests.contrib.django.project.shop.tasks import add, thumbnail
+from tests.support.bucket import BucketView
 
 pytestmark = pytest.mark.long
 
@@ -52,8 +56,8 @@ class Rollback(Exception):
 class DjangoSite:
     atomic = staticmethod(transaction.atomic)
 
-    def submit(self, number, alias="default", **options):
-        return submit_on_commit(add.using(backend=alias, **options).prepare(number, 0))
+    def submit(self, number, alias="default", *, padding=0, **options):
+        return submit_on_commit(add.using(backend=alias, **options).prepare(number, padding))
 
 
 class SqlAlchemySite:
@@ -63,8 +67,8 @@ class SqlAlchemySite:
     def atomic(self):
         return self.session.begin(nested=self.session.in_transaction())
 
-    def submit(self, number, alias="default", **options):
-        call = add.using(backend=alias, **options).prepare(number, 0)
+    def submit(self, number, alias="default", *, padding=0, **options):
+        call = add.using(backend=alias, **options).prepare(number, padding)
         return sqlalchemy.submit_on_commit(call, session=self.session, queue=get_queue(alias))
 
 
@@ -246,9 +250,29 @@ def test_handshakes_with_a_distant_store_do_not_make_a_commit_sequential(clock, 
     assert clock.monotonic() - begun_at == pytest.approx(len([1, 2, 4, 8, 16]) * call_seconds)
 
 
-def test_fast_small_calls_do_not_let_large_inputs_start_together(clock):
+@pytest.mark.parametrize("size", [30_000, 1_000_000])
+@pytest.mark.parametrize(("period", "burst"), [(4, 1), (20, 1), (40, 5)])
+def test_mixed_sizes_take_as_many_round_trips_as_equal_sizes(clock, size, period, burst):
+    queue = Bottleneck(clock, give_up_after=5).queue
+
+    def start(_):
+        ends_at = clock.monotonic() + 1
+        return lambda: clock.advance(seconds=ends_at - clock.monotonic())
+
+    def round_trips(sizes):
+        started_at = clock.monotonic()
+        on_commit.store_calls([SimulatedCall(queue, each, start) for each in sizes], len(sizes))
+        return round(clock.monotonic() - started_at)
+
+    mixed = [size if number % period < burst else 100 for number in range(400)]
+
+    assert round_trips(mixed) == round_trips([100] * 400)
+
+
+@pytest.mark.parametrize("small_size", [100, 70_000])
+def test_fast_small_calls_do_not_let_large_inputs_start_together(clock, small_size):
     uplink = Bottleneck(clock, give_up_after=2)
-    sizes = ([100] * 30 + [500_000] * 20) * 2
+    sizes = ([small_size] * 30 + [500_000] * 20) * 2
     calls = [uplink.call(size / 1_250_000, size) for size in sizes]
 
     on_commit.store_calls(calls, len(calls))
@@ -428,6 +452,257 @@ def test_a_commit_has_the_result_of_storing_one_by_one(site, clock, seed):
     assert seen == (expected if has_callbacks else expected[-1:])
 
 
+# --- falling back to one by one
+
+LARGE_PADDING = "x" * MAX_INLINE_BYTES
+
+
+@pytest.fixture
+def enqueued():
+    """The numbers of the calls for which Django has sent `task_enqueued`."""
+    numbers = []
+
+    def receive(task_result, **_):
+        numbers.append(task_result.args[0])
+
+    signal = compat._SIGNALS["task_enqueued"][0]
+    signal.connect(receive)
+    yield numbers
+    signal.disconnect(receive)
+
+
+def before_fallback(monkeypatch, act):
+    store_in_parallel = on_commit._store_in_parallel
+
+    def store_and_act(calls):
+        try:
+            store_in_parallel(calls)
+        finally:
+            if calls:
+                act()
+
+    monkeypatch.setattr(on_commit, "_store_in_parallel", store_and_act)
+
+
+def fail_uploads(numbers, code=None):
+    """Fail these uploads of large inputs, counted from 0. Return the keys of the failed uploads."""
+    store = get_queue().store
+    put = store.put
+    upload_numbers = count()
+    failed = []
+
+    def put_or_fail(key, body, **options):
+        if len(body) > MAX_INLINE_BYTES and next(upload_numbers) in numbers:
+            failed.append(key)
+            error = StoreUnclear("The upload has failed.")
+            error.code = code
+            raise error
+        return put(key, body, **options)
+
+    store.put = put_or_fail
+    return failed
+
+
+def commit_large_calls(site):
+    with site.atomic():
+        for number in range(12):
+            site.submit(number, padding=LARGE_PADDING)
+
+
+def time_out(*_, **__):
+    raise StoreUnavailable("The store has timed out.")
+
+
+@only("django", "sqlalchemy")
+@pytest.mark.parametrize("timeouts", [1, 2, 4])  # two run in parallel, and then hold up the repeats
+def test_uploads_that_time_out_are_repeated_one_by_one(site, enqueued, timeouts, caplog):
+    fail_uploads(range(1, 1 + timeouts))
+
+    commit_large_calls(site)
+
+    assert stored_numbers() == list(range(12))
+    assert sorted(enqueued) == (list(range(12)) if isinstance(site, DjangoSite) else [])
+    [warning] = caplog.messages
+    assert "one by one" in warning
+
+
+@only("django", "sqlalchemy")
+@pytest.mark.parametrize(
+    ("first", "code", "tries"), [(0, None, 1), (1, "SlowDown", 2 + 1), (1, None, 2 + 3)]
+)
+def test_uploads_that_keep_failing_get_a_limited_number_of_tries(site, first, code, tries):
+    failed = fail_uploads(range(first, 100), code)
+
+    with pytest.raises(StoreUnavailable):
+        commit_large_calls(site)
+
+    assert len(failed) == tries
+
+
+@only("django", "sqlalchemy")
+def test_a_store_that_dies_midway_gets_only_one_more_request(site):
+    failed = fail_uploads(range(1, 100))
+
+    with (
+        patch.object(get_queue().store, "get", side_effect=time_out) as get,
+        pytest.raises(StoreUnavailable),
+    ):
+        commit_large_calls(site)
+
+    assert (len(failed), get.call_count) == (2, 1)
+
+
+@only("sqlalchemy")
+def test_the_fallback_needs_no_permission_to_read(site):
+    fail_uploads([1, 2])
+
+    with patch.object(get_queue().store, "get", side_effect=StoreAccessDenied("Denied.")):
+        commit_large_calls(site)
+
+    assert stored_numbers() == list(range(12))
+
+
+@only("django")
+def test_the_fallback_covers_all_backends_and_keeps_the_order_of_callbacks(site):
+    fail_uploads([1, 9])
+    counts = []
+
+    with site.atomic():
+        for _ in range(2):
+            for number in range(12):
+                site.submit(number, ALIASES[number % 2], padding=LARGE_PADDING)
+            transaction.on_commit(
+                lambda: counts.append([len(list(get_queue(alias).list())) for alias in ALIASES])
+            )
+
+    assert counts == [[6, 6], [12, 12]]
+
+
+class LateWrite:
+    """Holds back the write of a task to the default backend, and leaves its outcome unclear."""
+
+    def __init__(self):
+        self.store = get_queue().store
+        self.store.before_commit = self._hold
+        self.peer = Queue(BucketView(self.store._bucket))
+        self.worker = Worker(self.peer)
+        self.runs = []
+        self.worker.task("job")(lambda input: self.runs.append(input["number"]))
+
+    def _hold(self, change):
+        if b'"job"' in change.body:
+            self._change = change
+            raise StoreUnclear("The write has timed out.")
+
+    def lose(self):
+        self.store.before_commit = lambda _: None
+
+    def land(self):
+        self.lose()
+        self.peer.store.commit(self._change)
+
+    def land_and_run(self):
+        self.land()
+        self.worker.drain()
+
+    def land_during_repeat(self):
+        self.store.before_commit = lambda _: self.land_and_run()
+
+
+def commit_with_job(site, padding="", **options):
+    with site.atomic():
+        for number in range(MAX_CALLS_IN_ORDER):
+            site.submit(number, "far")
+        submit_on_commit(("job", {"number": 1, "padding": padding}, options))
+
+
+@only("django")
+@pytest.mark.parametrize("fate", ["lose", "land", "land_and_run", "land_during_repeat"])
+@pytest.mark.parametrize(
+    ("options", "is_key_taken"),
+    [
+        ({}, False),
+        ({"padding": LARGE_PADDING, "forget_input": "ended"}, False),
+        ({"idempotency_key": "key"}, False),
+        *[({"unique": "key", "on_conflict": mode}, False) for mode in OnConflict],
+        ({"unique": "key", "on_conflict": "replace"}, True),
+        ({"unique": "key", "on_conflict": "debounce"}, True),
+    ],
+)
+def test_a_repeated_unclear_call_runs_once(site, monkeypatch, fate, options, is_key_taken):
+    write = LateWrite()
+    if is_key_taken:
+        write.peer.submit("job", {"number": 0, "padding": ""}, unique="key")
+    commits = []
+    get_queue().ledger.observers.append(commits.append)
+    before_fallback(monkeypatch, getattr(write, fate))
+
+    commit_with_job(site, **options)
+
+    write.worker.drain()
+    assert (write.runs, len(commits)) == ([1], 1)
+
+
+@only("django")
+def test_a_repeated_unclear_call_does_not_replace_a_newer_input(site, monkeypatch):
+    write = LateWrite()
+    options = {"unique": "key", "on_conflict": "replace"}
+
+    def land_and_replace():
+        write.land()
+        write.peer.submit("job", {"number": 2, "padding": ""}, **options)
+
+    before_fallback(monkeypatch, land_and_replace)
+    commit_with_job(site, **options)
+
+    write.worker.drain()
+    assert write.runs == [2]
+
+
+@only("django")
+def test_a_repeated_unclear_call_notices_that_its_dependency_has_finished(site, monkeypatch):
+    write = LateWrite()
+    write.worker.task("first")(lambda _: None)
+    dependency = write.peer.submit("first", {})
+    write.worker.drain()
+    before_fallback(monkeypatch, write.land)
+
+    commit_with_job(site, depends_on=dependency.id)
+
+    [task] = write.peer.list(task_type="job")
+    assert not task.is_waiting
+
+
+@only("django")
+@pytest.mark.parametrize("failing", ["get", "before_commit"])
+def test_an_unclear_call_stays_unclear_if_its_repeat_fails(site, monkeypatch, failing):
+    write = LateWrite()
+    before_fallback(monkeypatch, partial(setattr, write.store, failing, time_out))
+
+    with pytest.raises(SubmitUnclear) as raised:
+        commit_with_job(site)
+
+    write.land()
+    assert list(raised.value.task_ids) == [task.id for task in write.peer.list()]
+
+
+@only("django")
+def test_a_store_error_after_a_call_is_stored_does_not_repeat_the_call(site, monkeypatch):
+    reported = []
+
+    def report(task):
+        reported.append(task.id)
+        if number_of(task) == 3:
+            time_out()
+
+    monkeypatch.setattr("buquet.contrib.django.on_commit.send_task_enqueued", report)
+    with pytest.raises(StoreUnavailable) as raised:
+        commit_calls(site, 12)
+
+    assert sorted(reported) == sorted(task.id for task in get_queue().list())
+    assert reported[3] not in str(raised.value)
+
+
 # --- a store that fails midway
 
 
@@ -466,7 +741,7 @@ def test_an_error_keeps_its_class_and_names_the_unstored(site, cause, in_django,
 
     assert raised.type is (in_django if isinstance(site, DjangoSite) else in_sqlalchemy)
     assert stored_numbers() == list(range(20))
-    assert len(failed) == MAX_CALLS_UNDER_WAY  # one round, so it waits for the store only once
+    assert len(failed) == MAX_CALLS_UNDER_WAY  # no later call is tried
     report = str(raised.value).partition("were not submitted")[2]
     lost, _, unclear = report.partition("may or may not be stored")
     first_lost = 20 + MAX_CALLS_UNDER_WAY if cause is StoreUnclear else 20
