@@ -93,8 +93,13 @@ matrix: $(READY) ## Test other Pythons, Djangos and the lowest versions; ONLY='3
 fuzz: $(READY) ## Try random inputs for a long time, different ones each time
 	HYPOTHESIS_PROFILE=long $(BIN)/python -m pytest tests/fuzz --timeout 0 -p no:logging --show-capture=no
 
-SEEDS ?= 2000
+.PHONY: compare
+compare: $(TEST_READY) ## Look for regressions since the last release; BASE=commit FIRST=seed SEEDS=count
+	@$(BIN)/python -m tests.compare $(if $(BASE),--base "$$BASE") $(if $(FIRST),--first "$$FIRST") \
+		$(if $(SEEDS),--seeds "$$SEEDS")
+
 .PHONY: simulate
+simulate: SEEDS ?= 2000
 simulate: $(READY) ## Run SEEDS=2000 simulated fleets; no promise may break
 	$(BIN)/python -m tests.simulation --seeds $(SEEDS) --keep tests/simulation/kept
 	$(BIN)/python -m tests.simulation --seeds $(SEEDS) --keep tests/simulation/kept --features

@@ -3,6 +3,7 @@
 python -m tests.fleet.fleet workers=64 rate=40 seconds=60
 
 With `profile=aws`, `aws-slow` or `far`, they use the real `S3Store` instead: see cloud.py.
+With `profile=sqlite`, they use the store in local.py.
 """
 
 import json
@@ -22,6 +23,7 @@ from buquet.core.keys import CONTROL, DOORBELL
 from buquet.store import Conflict, MemoryStore
 from buquet.store.journal import JOURNAL
 from tests.fleet.cloud import Cloud
+from tests.fleet.local import Connection, Disk
 from tests.simulation.engine import Process, SimClock
 from tests.simulation.run import simulated
 from tests.support.bucket import MemoryBucket
@@ -114,19 +116,23 @@ class Fleet:
             queue = Queue(store, chance=random.Random(process.name), doorbell=doorbell)
             self.producers.append((process, queue))
 
-    def start(self, count=1, *, types=("work",), limits=None, burst=False, **settings):
-        doorbell = settings.pop("doorbell", True)
+    def start(self, count=1, *, burst=False, **options):
         for _ in range(count):
-            process = Process(self.engine, f"worker-{self.chance.getrandbits(32):08x}")
-            store = self.store_for(process)
-            queue = Queue(store, chance=random.Random(process.name), doorbell=doorbell)
-            worker = Worker(queue, check=False, **settings)
-            worker.settings = evolve(worker.settings, id=process.name)
-            for task_type in types:
-                worker.task(task_type, timeout_seconds=86400, **limits or {})(self.handler)
+            process, worker = self.add_worker(**options)
             self.engine.start(process, "main", partial(worker.run, burst=burst))
-            self.processes.append(process)
-            self.workers.append(worker)
+
+    def add_worker(self, *, types=("work",), limits=None, doorbell=True, **settings):
+        """Return a new process, and its worker, which isn't running yet."""
+        process = Process(self.engine, f"worker-{self.chance.getrandbits(32):08x}")
+        store = self.store_for(process)
+        queue = Queue(store, chance=random.Random(process.name), doorbell=doorbell)
+        worker = Worker(queue, check=False, **settings)
+        worker.settings = evolve(worker.settings, id=process.name)
+        for task_type in types:
+            worker.task(task_type, timeout_seconds=86400, **limits or {})(self.handler)
+        self.processes.append(process)
+        self.workers.append(worker)
+        return process, worker
 
     def handle(self, seconds, context):
         self.waits[context.task.id] = (context.now() - context.task.available_at).total_seconds()
@@ -194,11 +200,26 @@ class CloudFleet(Fleet):
         return self.cloud.store(process)
 
 
+class LocalFleet(Fleet):
+    """A fleet on one machine, with a store that behaves like SQLite."""
+
+    def __init__(self, engine, seed):
+        super().__init__(engine, seed)
+        self.bucket = Disk(self.bucket.clock)
+        self.queue = Queue(self.bucket, chance=random.Random(seed))
+
+    def store_for(self, process, denied=()):
+        assert not denied, "a file has no policies"
+        return Connection(self, process)
+
+
 @contextmanager
 def new_fleet(seed=1, profile=None):
     with simulated() as engine:
         if profile is None:
             yield Fleet(engine, seed)
+        elif profile == "sqlite":
+            yield LocalFleet(engine, seed)
         else:
             fleet = CloudFleet(engine, seed, profile)
             with fleet.cloud.serving():

@@ -9,7 +9,7 @@ from tests.support.marks import covering
 
 TESTS = Path(__file__).parents[2]
 
-LONG_DIRECTORIES = ("fleet", "integration", "released", "scripts", "typed", "windows")
+LONG_DIRECTORIES = ("compare", "fleet", "integration", "released", "scripts", "typed", "windows")
 
 SERVERS = {"mariadb", "mortal", "postgres", "seaweed"}
 """A test names these either as a fixture or as the value of a parameter."""

@@ -1,0 +1,68 @@
+"""Compare the working tree with an earlier commit, in random deployments and incidents."""
+
+import argparse
+import os
+import random
+import shlex
+import subprocess
+import sys
+import traceback
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from tempfile import TemporaryDirectory
+
+from tests.compare.comparison import find_lasting_trouble, find_regressions, runner_for
+from tests.compare.plans import draw
+from tests.released import RELEASES
+from tests.released.code import ROOT, unpack
+
+DEFAULT_SEED_COUNT = 72
+
+
+def main(arguments=None, package=ROOT):
+    """Print the seeds that have findings, and return the exit code."""
+    parser = argparse.ArgumentParser(prog="python -m tests.compare", description=__doc__)
+    parser.add_argument("--base", default=RELEASES[-1], help="a commit (default: the last release)")
+    parser.add_argument("--seeds", type=int, default=DEFAULT_SEED_COUNT, help="how many to run")
+    parser.add_argument("--first", type=int, default=random.randrange(10**7), help="the first seed")
+    options = parser.parse_args(arguments)
+    if options.seeds < 1:
+        parser.error("The number of seeds must be at least 1.")
+    with TemporaryDirectory(prefix="buquet-base-") as folder:
+        try:
+            base = unpack(options.base, folder)
+        except subprocess.CalledProcessError:
+            parser.error(f"Can't read {options.base!r}. Check the name, or fetch the full history.")
+        seeds = range(options.first, options.first + options.seeds)
+        with runner_for(base) as run_old, runner_for(package) as run_new:
+            return report(seeds, options.base, partial(check_seed, run_old, run_new))
+
+
+def check_seed(run_old, run_new, seed):
+    """Return a seed's regressions, and its trouble that outlasts the incident."""
+    plan = draw(seed)
+    try:
+        return find_regressions(plan, run_old, run_new), find_lasting_trouble(plan, run_new)
+    except Exception:  # noqa: BLE001 -- a crash is a finding, and the other seeds must still run
+        return [f"a run crashed.\n{traceback.format_exc()}"], []
+
+
+def report(seeds, commit, check):
+    print(f"Comparing with {commit} on seeds {seeds[0]} to {seeds[-1]}.", flush=True)
+    worse_count = lasting_count = 0
+    with ThreadPoolExecutor(os.cpu_count()) as pool:
+        for seed, (regressions, lasting_trouble) in zip(seeds, pool.map(check, seeds), strict=True):
+            worse_count += bool(regressions)
+            lasting_count += bool(lasting_trouble)
+            lines = [f"WORSE: {each}" for each in regressions]
+            lines += [f"Outlasts the incident: {each}" for each in lasting_trouble]
+            if lines:
+                repeat = f"Repeat: make compare BASE={shlex.quote(commit)} FIRST={seed} SEEDS=1"
+                print(f"\nSeed {seed}: {draw(seed)}", *lines, repeat, sep="\n  ", flush=True)
+    print(f"\nSeeds that are worse than on {commit}: {worse_count} of {len(seeds)}.")
+    print(f"Seeds with trouble that outlasts its incident: {lasting_count}.")
+    return 1 if worse_count else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

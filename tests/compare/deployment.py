@@ -1,0 +1,187 @@
+"""Runs a plan on the simulated fleet, with whichever `buquet` comes first on the path."""
+
+import random
+from collections import defaultdict
+from contextlib import suppress
+from functools import partial
+
+from buquet import Limit, Queue, StoreError, Sweeper, Worker
+from tests.compare.plans import LASTING_SLOWDOWN
+from tests.fleet.capacity import Queueing, Throttling
+from tests.fleet.fleet import PRICES, new_fleet
+from tests.fleet.overload import bounded_fan_outs
+from tests.simulation.engine import Process
+
+INCIDENT_SECONDS = 30
+PHASE_SECONDS = {"before": 15, "during": INCIDENT_SECONDS, "settling": 20, "after": 40}
+SECOND_INCIDENT_DELAY = 15
+BURST_SECONDS = 20
+
+NEVER = 99
+"""The delay that is recorded for a start or a hook that hasn't happened when the run ends."""
+
+STORES_WITH_CAPACITY = {"queueing": Queueing, "throttling": Throttling}
+FEATURES = {"none": {}, "limit": {"limit": Limit("api", concurrency=6)}, "fair": {"fair": True}}
+
+
+class Deployment:
+    """An app with urgent tasks, plain tasks without a deadline, and tasks that nobody serves."""
+
+    def __init__(self, fleet, plan):
+        self.fleet = fleet
+        self.plan = plan
+        self._arrivals = random.Random(f"arrivals {plan.seed}")
+        self._workers = {}
+        self._hook_delays = {}
+        self._ends_at = defaultdict(float)
+        self._on_next_read = []
+        Worker(fleet.queue).task("urgent", **FEATURES[plan.feature])(fleet.handle)
+        if plan.store in STORES_WITH_CAPACITY:
+            STORES_WITH_CAPACITY[plan.store](fleet, 100)
+        server = fleet.bucket if plan.store == "sqlite" else fleet.cloud
+        server.fault = partial(self._fault, server.fault)
+        server.delay = partial(self._delay, server.delay)
+
+    def run(self):
+        """Return the figures for each phase, counting a task in the phase of its submit."""
+        self._start()
+        for number, incident in enumerate(self.plan.incidents):
+            delay = PHASE_SECONDS["before"] + number * SECOND_INCIDENT_DELAY
+            self._after(delay, self._begin_incident, incident)
+        durations = dict(PHASE_SECONDS)
+        if len(self.plan.incidents) > 1:
+            durations["during"] += SECOND_INCIDENT_DELAY
+        phases = {phase: self._send_traffic(seconds) for phase, seconds in durations.items()}
+        self.fleet.run(max(self.plan.ttl, 60 if self.plan.has_bursts else 20))
+        waits = self.fleet.waits
+        return {
+            phase: {
+                "missed deadlines": sum(task_id not in waits for task_id in ids["urgent"]),
+                "start latency": _percentile_90(waits, ids["plain"]),
+                "hook delay": _percentile_90(self._hook_delays, ids["unserved"]),
+                "cost": round(dollars, 4),
+            }
+            for phase, (ids, dollars) in phases.items()
+        }
+
+    def _start(self):
+        fleet, plan = self.fleet, self.plan
+        if plan.background == "long tasks":  # they fill the first worker, unless it is alone
+            for _ in range(plan.threads[0] if len(plan.threads) > 1 else 2):
+                fleet.submit(600, "background")
+        for number in range(len(plan.threads)):
+            self._start_worker(number)
+            if plan.has_bursts:
+                self._repeat(BURST_SECONDS, self._start_burst_unless_running, number)
+            fleet.run(3 if number == 0 else 0.5)
+        if plan.has_bursts:
+            self._repeat(60, self._start_sweep)
+        if "two kills" in plan.incidents:  # the first, early enough for its tasks to run again
+            self._begin_incident("kill")
+            fleet.run(65)
+        if plan.background == "import":
+            durations = [self._arrivals.uniform(3, 7) for _ in range(30 * sum(plan.threads))]
+            fleet.queue.submit_many([("background", seconds) for seconds in durations])
+
+    def _start_worker(self, number):
+        process, worker = self.fleet.add_worker(
+            threads=self.plan.threads[number], types=("plain", "background")
+        )
+        worker.task("urgent", **FEATURES[self.plan.feature])(self.fleet.handle)
+        worker.queue.on_expired(self._note_expiry)
+        self._start_command(process, partial(worker.run, burst=self.plan.has_bursts))
+        self._workers[number] = process, worker
+
+    def _start_burst_unless_running(self, number):
+        process, _ = self._workers[number]
+        if process.is_dead:
+            self._start_worker(number)
+
+    def _start_sweep(self):
+        process = Process(self.fleet.engine, f"sweep-{self.fleet.engine.time}")
+        queue = Queue(self.fleet.store_for(process), chance=random.Random(process.name))
+        queue.on_expired(self._note_expiry)
+        self._start_command(process, Sweeper(queue).sweep_once)
+
+    def _start_command(self, process, command):
+        def main():
+            with suppress(StoreError):  # a command may exit with an error during an outage
+                command()
+            process.die()
+
+        self.fleet.engine.start(process, "main", main)
+
+    def _note_expiry(self, task):
+        self._hook_delays[task.id] = (self.fleet.engine.now() - task.expires_at).total_seconds()
+
+    def _send_traffic(self, seconds):
+        """Submit tasks at random moments. Return their ids by type, and the cost of that time."""
+        fleet, arrivals = self.fleet, self._arrivals
+        options = {"urgent": {"ttl": self.plan.ttl}, "plain": {"priority": 1}}
+        options["unserved"] = {"ttl": 5}
+        rates = [self.plan.rate, self.plan.plain_rate, 0.7]
+        ids = defaultdict(list)
+        fleet.calls.clear()
+        end = fleet.engine.time + seconds
+        while fleet.engine.time + (gap := arrivals.expovariate(sum(rates))) < end:
+            fleet.run(gap)
+            [name] = arrivals.choices(list(options), rates)
+            ids[name].append(fleet.submit(arrivals.uniform(0.1, 0.3), name, **options[name]))
+        fleet.run(end - fleet.engine.time)
+        return ids, sum(price * fleet.calls[name] for name, price in PRICES.items())
+
+    def _begin_incident(self, incident, reader=None):
+        fleet = self.fleet
+        process, worker = self._workers[0]
+        match incident:
+            case "hang" | "refusals" | "slow spell" | "lasting slowdown":
+                self._ends_at[incident] = fleet.engine.time + INCIDENT_SECONDS
+            case "hang during a read" | "suspend during a read":
+                self._on_next_read.append(incident.split()[0])
+            case "suspend":
+                (reader or process).pause(INCIDENT_SECONDS)
+            case "kill" | "two kills":
+                process.die()
+                self._start_worker(0)
+            case "deploy":
+                fleet.engine.start(process, "stop", worker.stop)
+                self._start_worker(0)
+            case "spike":
+                for _ in range(200):
+                    fleet.queue.submit("urgent", 1, ttl=self.plan.ttl)
+            case "pause":
+                fleet.queue.pause()
+                self._after(INCIDENT_SECONDS, fleet.queue.resume)
+
+    def _fault(self, usual_fault, request):
+        while self._on_next_read and request.operation == "get" and "urgent" in request.key:
+            self._begin_incident(self._on_next_read.pop(), request.process)
+        if self._is_ongoing("hang"):
+            return "hangs"
+        return "refuses" if self._is_ongoing("refusals") else usual_fault(request)
+
+    def _delay(self, usual_delay, request):
+        is_slow = self._is_ongoing("slow spell") or LASTING_SLOWDOWN in self._ends_at
+        return usual_delay(request) + (self.plan.delay if is_slow else 0)
+
+    def _is_ongoing(self, incident):
+        return self.fleet.engine.time < self._ends_at[incident]
+
+    def _after(self, seconds, function, *arguments):
+        self.fleet.engine.at(self.fleet.engine.time + seconds, partial(function, *arguments))
+
+    def _repeat(self, interval, function, *arguments):
+        self._after(interval, function, *arguments)
+        self._after(interval, self._repeat, interval, function, *arguments)
+
+
+def _percentile_90(delays, task_ids):
+    ordered = sorted(delays.get(task_id, NEVER) for task_id in task_ids)
+    return round(ordered[int(0.9 * (len(ordered) - 1))], 1) if ordered else 0
+
+
+def run(plan, network_seed=0):
+    """Return a plan's figures. `network_seed` changes latencies and ids, but not the traffic."""
+    profile = "aws" if plan.store in STORES_WITH_CAPACITY else plan.store
+    with new_fleet(f"{plan.seed} {network_seed}", profile) as fleet, bounded_fan_outs():
+        return Deployment(fleet, plan).run()

@@ -1,0 +1,113 @@
+"""`make compare` finds a planted regression, and its incidents affect both versions."""
+
+import shutil
+
+import pytest
+
+from tests.compare.__main__ import main, report
+from tests.compare.comparison import find_lasting_trouble, runner_for, worse_figures
+from tests.compare.plans import INCIDENTS, Plan
+from tests.released import RELEASES
+from tests.released.code import ROOT, released_package
+
+SMALL_SEED = "5"
+"""A seed with one worker and little traffic, which is quick to run."""
+
+
+@pytest.fixture(scope="module")
+def last_release():
+    return released_package(RELEASES[-1])
+
+
+@pytest.fixture(scope="module")
+def runners(last_release):
+    with runner_for(last_release) as run_old, runner_for(ROOT) as run_new:
+        yield run_old, run_new
+
+
+def copy_package(folder, patch):
+    """Copy the working tree's package into a folder, and make it run `patch` when imported."""
+    shutil.copytree(ROOT / "buquet", folder / "buquet")
+    with (folder / "buquet/__init__.py").open("a") as file:
+        file.write(patch)
+    return folder
+
+
+def missing(*counts):
+    """Return a run that misses so many deadlines with each network seed."""
+    return lambda seed: {"after": {"missed deadlines": counts[seed]}}
+
+
+def test_a_few_seeds_are_no_worse_than_on_the_last_release(last_release, capsys):
+    assert main(["--first", "1", "--seeds", "3"]) == 0
+    assert "0 of 3" in capsys.readouterr().out
+
+
+def test_planted_regression_is_printed_with_a_command_to_repeat_it(last_release, tmp_path, capsys):
+    patch = "from buquet.worker.run.expiry import Expiry\nExpiry._expire_all = lambda *_: None\n"
+
+    exit_code = main(["--first", SMALL_SEED, "--seeds", "1"], copy_package(tmp_path, patch))
+
+    printed = capsys.readouterr().out
+    assert exit_code == 1
+    assert "WORSE: hook delay" in printed
+    assert f"make compare BASE={RELEASES[-1]} FIRST={SMALL_SEED} SEEDS=1" in printed
+
+
+def test_crash_is_reported_as_a_regression(last_release, tmp_path, capsys):
+    assert main(["--seeds", "1"], copy_package(tmp_path, "1 / 0\n")) == 1
+    assert "ZeroDivisionError" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("arguments", [["--base", "no-such-commit"], ["--seeds", "0"]])
+def test_bad_arguments_are_refused(arguments):
+    with pytest.raises(SystemExit, match="2"):
+        main(arguments)
+
+
+@pytest.mark.parametrize(
+    ("counts", "findings"),
+    [
+        pytest.param((40, 30, 10), ["missed deadlines (after): 10 -> 30"], id="repeatable"),
+        pytest.param((40, 10, 10), [], id="chance"),
+        pytest.param((20, 20, 20), [], id="within the tolerance"),
+    ],
+)
+def test_only_repeatable_differences_are_reported(counts, findings):
+    figures = [("after", "missed deadlines")]
+
+    assert worse_figures(figures, missing(10, 10, 10), missing(*counts)) == findings
+
+
+def test_lasting_trouble_is_printed_without_failing(capsys):
+    def run(plan, _network_seed):
+        missed = 30 if "kill" in plan.incidents else 0
+        hook_delay = 60 if "lasting slowdown" in plan.incidents else 0
+        return {"after": {"missed deadlines": missed, "start latency": 0, "hook delay": hook_delay}}
+
+    trouble = find_lasting_trouble(Plan(incidents=("kill", "lasting slowdown")), run)
+
+    assert trouble == ["missed deadlines (after): 0 -> 30"]
+    assert report([1], "main", lambda _: ([], trouble)) == 0
+    assert f"Outlasts the incident: {trouble[0]}" in capsys.readouterr().out
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize("store", ["aws", "sqlite"])
+@pytest.mark.parametrize("incident", INCIDENTS)
+def test_each_incident_affects_both_versions(runners, incident, store):
+    plan = Plan(incidents=(incident,), store=store, background="long tasks", rate=0.5)
+
+    for run in runners:
+        assert run(plan, 0) != run(plan.without_passing_incidents()._replace(delay=0), 0)
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize(
+    "change", [{"store": "queueing"}, {"store": "throttling"}, {"has_bursts": True}], ids=str
+)
+def test_capacity_and_bursts_affect_both_versions(runners, change):
+    plan = Plan(incidents=("spike",), threads=(32,), rate=0.5)
+
+    for run in runners:
+        assert run(plan, 0) != run(plan._replace(**change), 0)
