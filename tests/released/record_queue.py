@@ -429,6 +429,21 @@ def snapshot():
     }
 
 
+def use_features_since_0_6():
+    """Return any further recordings."""
+    forget_secrets()
+    choose_queues()
+    keep_progress()
+    bucket = {}
+    if is_0_7_or_later:
+        pause_for_an_hour()
+        submit_for_tenants()
+        bucket = {"bucket": fill_a_bucket()}
+    if is_0_9_or_later:
+        resubmit_a_scheduled_run()
+    return bucket
+
+
 def record():
     backup = {"backup": back_up_a_pause()} if is_0_8_or_later else {}
     submit("expired", ttl_seconds=1)
@@ -451,17 +466,7 @@ def record():
         ring_the_doorbell()
     if hasattr(queue, "copy_to"):  # it came with 0.5
         receive_a_copy()
-    if is_0_6_or_later:
-        forget_secrets()
-        choose_queues()
-        keep_progress()
-    bucket = {}
-    if is_0_7_or_later:
-        pause_for_an_hour()
-        submit_for_tenants()
-        bucket = {"bucket": fill_a_bucket()}
-    if is_0_9_or_later:
-        resubmit_a_scheduled_run()
+    bucket = use_features_since_0_6() if is_0_6_or_later else {}
     crash_halfway()
     return snapshot() | outbox | bucket | backup
 
