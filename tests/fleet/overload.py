@@ -98,6 +98,8 @@ class Workload(NamedTuple):
     takes: float = 0.25
     tenants: int = 5
     options: dict | None = None
+    download_seconds: float = 0
+    """How long it takes to read an input that is stored apart from its batch."""
 
     def throughput(self, seed, load, *, has_ttl):
         """Return the throughput while tasks arrive at `load` times the capacity."""
@@ -105,6 +107,9 @@ class Workload(NamedTuple):
         lead = self.ttl * load / (load - 1) + 5 if has_ttl else 10
         with new_fleet(seed, self.profile) as fleet, bounded_fan_outs():
             app = App(fleet, self.workers, options=self.options)
+            fleet.cloud.delay = lambda request: (
+                self.download_seconds if request.key.startswith("payloads/") else 0
+            )
             throughput = app.throughput(
                 load * self.capacity,
                 lead=lead,

@@ -9,11 +9,13 @@ import pytest
 
 from buquet import Limit
 from buquet.client.submit import insert
+from buquet.ledger import payloads
 from buquet.worker.scheduler.backlog import table
 from buquet.worker.scheduler.finding import deadlines
 from tests.fleet.fleet import new_fleet
 from tests.fleet.overload import App, Workload
 from tests.simulation.faults.planting import skip
+from tests.support.marks import heavy
 from tests.support.planted_faults import TABLE, caught
 
 WORKLOADS = {
@@ -69,6 +71,18 @@ def test_ttl_keeps_throughput_at_ten_times_the_capacity(name, record_property):
 
     record_property("share", share)
     assert share >= 0.75
+
+
+@pytest.mark.parametrize(("seconds", "capacity"), [(1, 6), heavy(3, 2)])
+def test_ttl_keeps_throughput_with_inputs_that_download_slowly(seconds, capacity, monkeypatch):
+    monkeypatch.setattr(payloads, "MAX_INLINE_BYTES", 10)
+    workload = Workload("aws", capacity, download_seconds=seconds)
+
+    with_ttl = workload.throughput(seed=1, load=2, has_ttl=True)
+    without_ttl = workload.throughput(seed=1, load=2, has_ttl=False)
+
+    assert without_ttl < 8 / seconds
+    assert with_ttl >= 0.75 * without_ttl
 
 
 def test_lower_priority_waits_until_the_overload_is_over(slow_fleet):

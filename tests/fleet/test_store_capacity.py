@@ -1,6 +1,7 @@
 """On an overloaded store, starting tasks takes precedence over expiring them."""
 
 import logging
+import math
 from datetime import timedelta
 from statistics import mean
 
@@ -12,7 +13,7 @@ from tests.fleet.fleet import new_fleet
 from tests.fleet.overload import App, bounded_fan_outs, share_started_after_spike
 from tests.simulation.engine import SimClock
 from tests.simulation.faults.planting import returns, skip
-from tests.support.planted_faults import CONGESTION, caught
+from tests.support.planted_faults import CONGESTION, READS, caught
 
 WARNING = "The store is slow"
 
@@ -79,13 +80,30 @@ def test_worker_that_starts_on_an_overloaded_store_runs_new_tasks_and_expires_th
         assert {fleet.queue.get(task_id).status for task_id in late_ids} == {TaskStatus.EXPIRED}
 
 
-def test_slow_store_causes_a_warning_every_five_minutes(app, caplog):
-    app.fleet.cloud.delay = lambda _: 1
+def test_large_fleet_does_not_overload_its_store_with_lost_reads():
+    with new_fleet(1, "aws") as fleet, bounded_fan_outs():
+        app = App(fleet, 16)
+        fleet.run(15)
+        Queueing(fleet, 100)
+
+        app.traffic(9, 40)
+        ids = app.traffic(9, 10)
+        app.traffic(9, 8)
+
+        assert mean(fleet.waits.get(task_id, math.inf) < 8 for task_id in ids) >= 0.9
+
+
+@pytest.mark.parametrize(
+    ("delay", "count"),
+    [pytest.param(1, 1, id="new baseline"), pytest.param(1.6, 2, id="too slow for a baseline")],
+)
+def test_slow_store_causes_a_warning_every_five_minutes(app, caplog, delay, count):
+    app.fleet.cloud.delay = lambda _: delay
 
     app.traffic(0.5, 400)
 
     warnings = [message for message in caplog.messages if WARNING in message]
-    assert len(warnings) == 2
+    assert len(warnings) == count
     assert "more workers may not help" in warnings[0]
 
 
@@ -118,6 +136,18 @@ def test_expiry_is_prompt_again_when_the_store_has_recovered(app, trouble):
     assert max(delays) < 5
 
 
+def test_postponed_expiry_catches_up_within_seconds_of_the_stores_recovery(app):
+    delays = expire_soon(app.fleet, 300, seconds=15)
+    app.fleet.cloud.delay = lambda _: 1
+    app.traffic(2, 30)
+    assert len(delays) < 100
+
+    app.fleet.cloud.delay = lambda _: 0
+    app.traffic(2, 12)
+
+    assert len(delays) == 300
+
+
 def test_cpu_bound_handlers_neither_limit_expiry_nor_cause_a_warning(app, caplog, monkeypatch):
     sleep = SimClock.sleep
 
@@ -144,10 +174,16 @@ PLANTED_FAULTS = [
         test_tasks_start_again_within_a_minute_of_a_spike,
     ),
     caught(
+        "workers keep racing for their peers' tasks",
+        f"{READS}._is_store_too_busy_for",
+        returns(False),
+        test_large_fleet_does_not_overload_its_store_with_lost_reads,
+    ),
+    caught(
         "expiry stays slow after the store has recovered",
         f"{CONGESTION}._adjust_window",
         skip,
-        test_expiry_is_prompt_again_when_the_store_has_recovered,
+        test_postponed_expiry_catches_up_within_seconds_of_the_stores_recovery,
     ),
     caught(
         "a busy CPU is taken for a slow store",

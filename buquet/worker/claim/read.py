@@ -44,9 +44,7 @@ def read_and_claim(context: ClaimContext, first: Candidate) -> None:
     finally:
         seconds = clock.monotonic() - begun_at
         with dispatcher.scheduling() as scheduler:
-            if won:
-                scheduler.claim_margin.note_claim(seconds)
-            else:
+            if not won:
                 scheduler.claim_margin.note_wasted_read(first, seconds)
             if scheduler.reads.end(candidates, won):
                 dispatcher.timer.wake()

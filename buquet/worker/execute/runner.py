@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Callable
-from datetime import timedelta
+from datetime import datetime, timedelta
 from functools import partial
 
 from attrs import define, field
@@ -63,6 +63,8 @@ class Runner:
     """The child processes for isolated handlers. If None, those handlers run in this process."""
     _is_paused: Callable[[str], bool] = lambda _: False
     """Tells whether a kind of task has been paused since its claim."""
+    _on_prepared: Callable[[Task, datetime], None] = lambda _task, _at: None
+    """Called with a task and the time at which its input and any child process were ready."""
     _pid: int = field(factory=os.getpid, init=False)
 
     def run(self, claim: Claim) -> Outcome | None:
@@ -112,6 +114,7 @@ class Runner:
         """Call the handler, in this thread or in `child`, unless the task may no longer start."""
         task = claim.task
         latest = self._queue.ledger.latest()
+        self._on_prepared(task, latest)
         if claim.cancel_requested:  # a release cancels it, and gives back the attempt
             claim.ran_seconds = 0.0
             return Outcome(claim, transitions.release)

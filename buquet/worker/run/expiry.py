@@ -85,7 +85,7 @@ class Expiry:
         durations = [seconds for seconds in results if seconds is not None]
         with self._dispatcher.scheduling() as scheduler:
             scheduler.congestion.note_expiries(durations)
-            is_limited = scheduler.congestion.window() is not None
+            is_limited = scheduler.congestion.expiry_window() is not None
         if not is_limited:  # otherwise there would be a delete for every few batches
             self._start_deletes()  # so that the next worker in line need not read them
 
@@ -96,7 +96,7 @@ class Expiry:
         Hundreds of batches could otherwise keep a small server busy for a minute.
         """
         with self._dispatcher.scheduling() as scheduler:
-            window = scheduler.congestion.window()
+            window = scheduler.congestion.expiry_window()
         if window is not None and window < batch_count:
             return None
         clock = self._ledger.store.clock

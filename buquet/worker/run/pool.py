@@ -99,6 +99,7 @@ class Pool:
             hooks=hooks,
             children=children,
             is_paused=self._is_paused,
+            on_prepared=context.dispatcher.note_prepared,
         )
 
     def do_jobs_until_closed(self) -> None:
@@ -185,9 +186,6 @@ class Pool:
             self._reach_max_tasks()
         claim.on_new_progress = self._heartbeat.wake
         claim.is_worker_stopping = self._is_stopping
-        if claim.task.expires_at and claim.task.is_expired_at(self._ledger.latest()):
-            with self._dispatcher.scheduling() as scheduler:
-                scheduler.claim_margin.note_miss()
         is_one_too_many = max_tasks is not None and number > max_tasks
         outcome = released(claim) if is_one_too_many else self._runner.run(claim)
         if outcome is None:

@@ -16,6 +16,7 @@ def load():
 
 def after_claims(load, durations):
     congestion = Congestion(load)
+    congestion.note_late_batches([load.now] * 100)
     for seconds in durations:
         congestion.note_claim(seconds)
     return congestion
@@ -55,6 +56,35 @@ def test_slow_expiry_yields_only_to_recent_slow_claims(load, seconds_later, wind
     congestion.note_expiries([2])
 
     assert (congestion.window(), congestion.expiry_pause) == (window, pause)
+
+
+@pytest.mark.parametrize(
+    ("count", "seconds_later", "window", "pause"),
+    [
+        pytest.param(31, 2, None, 0, id="a trickle"),
+        pytest.param(200, 0, None, 0, id="many that have just become late"),
+        pytest.param(32, 2, 1, 3, id="behind"),
+    ],
+)
+def test_expiry_is_limited_only_once_it_is_behind(load, count, seconds_later, window, pause):
+    congestion = after_claims(load, FAST + SLOW)
+
+    congestion.note_late_batches([load.now + 1] * count)
+    load.now += seconds_later
+    congestion.note_expiries([2])
+
+    assert (congestion.expiry_window(), congestion.expiry_pause) == (window, pause)
+
+
+@pytest.mark.parametrize(("seconds", "threshold"), [(170, 0.5), (190, 2.4)])
+def test_baseline_is_the_best_latency_of_the_last_three_minutes(load, seconds, threshold):
+    congestion = after_claims(load, FAST)
+
+    for duration in [0.6] * 30 + [0.7] * (seconds - 30):
+        load.now += 1
+        congestion.note_claim(duration)
+
+    assert congestion.slow_seconds() == threshold
 
 
 def test_single_stall_of_all_threads_causes_no_warning(load):

@@ -54,6 +54,10 @@ class Reads:
     """The tasks for other threads, in the batches that are being read."""
     _reads_in_flight: int = 0
     """How many batches are being read, or are being claimed after a read."""
+    _peer_read_credit: int = 0
+    """By how many reads from peers' shares the congestion window may be exceeded. Each such read
+    adds one if it wins and removes one if it loses. Otherwise a busy peer's tasks would expire
+    beside idle threads whenever the store is slow."""
 
     def next_batch(self) -> Candidate | None:
         """Return the next batch for a free thread to read; None if no more tasks are needed."""
@@ -64,7 +68,7 @@ class Reads:
         needs_free_thread = batch.needs_free_thread or batch.limit or is_slow
         if needs_free_thread and self._load.has_tasks_to_start:
             return None
-        may_be_taken = batch.is_unread and not (batch.limit or self._roster.owns(batch.entry))
+        may_be_taken = self._may_be_taken(batch)
         if self._is_store_too_busy_for(batch, may_be_taken=may_be_taken):
             return None
         if may_be_taken and len(self._load.batches_being_read) >= max(self._load.threads // 2, 2):
@@ -74,6 +78,10 @@ class Reads:
         prefetch_count = self._rules.prefetch_count(batch.kind) if reads_ahead else 0
         return batch if self._load.free_threads + prefetch_count > self._expected_tasks else None
 
+    def _may_be_taken(self, batch: Candidate) -> bool:
+        """Return whether a batch is in the share of a peer, which may have claimed it already."""
+        return batch.is_unread and not (batch.limit or self._roster.owns(batch.entry))
+
     def _is_store_too_busy_for(self, batch: Candidate, *, may_be_taken: bool) -> bool:
         """Return whether a read must wait, since it may start no task and the store is slow."""
         window = self._congestion.window()
@@ -81,8 +89,9 @@ class Reads:
             return False
         if self._sweeps and self._table.is_late(batch.entry.key):
             return True  # the expiry thread already uses all the room that there is
-        may_be_late = batch.deadline <= self._load.now + self._claim_margin.seconds
-        return (may_be_taken or may_be_late) and self._reads_in_flight >= window
+        if batch.deadline <= self._load.now + self._claim_margin.seconds:
+            return self._reads_in_flight >= window
+        return may_be_taken and self._reads_in_flight >= window + self._peer_read_credit
 
     def begin(self, candidate: Candidate) -> None:
         """Record that a thread is reading the batch that `next_batch` returned."""
@@ -155,6 +164,9 @@ class Reads:
         for candidate in candidates:
             self._expected_tasks -= candidate.tasks
             key = candidate.entry.key
+            if self._is_remote and self._may_be_taken(candidate):
+                credit = self._peer_read_credit + (1 if won_batches else -1)
+                self._peer_read_credit = min(max(credit, 0), self._load.threads)
             if self._load.batches_being_read.get(key) is candidate:
                 self._load.end_read(key)
             self._quota.end_read(key)

@@ -96,8 +96,9 @@ class Deadlines:
             return []
         late_entries = [each for each in self._entries.values() if each.deadline <= now]
         read_times = {each: self._read_at(each) for each in late_entries}
-        entries_in_turn = (each for each in late_entries if read_times[each] <= now)
-        if window := self._congestion.window():
+        entries_in_turn = [each for each in late_entries if read_times[each] <= now]
+        self._congestion.note_late_batches([self._expected_at(each) for each in entries_in_turn])
+        if window := self._congestion.expiry_window():
             # All workers are behind, so by time alone they would race for the same batches.
             taken_entries = nsmallest(window, entries_in_turn, key=self._rank_and_deadline)
         else:
@@ -116,6 +117,11 @@ class Deadlines:
         if entry := self._entries.get(key):
             entry.deadline = deadline
             self.next_expiry_at = min(self.next_expiry_at, deadline)
+
+    def _expected_at(self, tracked_entry: _TrackedEntry) -> float:
+        """Return by when a late batch has normally been expired."""
+        # The key's deadline comes first, because the tracked deadline moves with each retry.
+        return (tracked_entry.listed.entry.expires or tracked_entry.deadline) + self._poll_max
 
     def _rank_and_deadline(self, tracked_entry: _TrackedEntry) -> tuple[int, float]:
         return self._roster.expiry_rank(tracked_entry.listed.entry), tracked_entry.deadline

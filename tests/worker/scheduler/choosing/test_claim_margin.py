@@ -11,8 +11,7 @@ def driver_after_miss(*entries, seconds_later=0):
     for options in entries:
         driver.submit(**options)
     driver.scan()
-    driver.scheduler.claim_margin.note_claim(2.5)
-    driver.scheduler.claim_margin.note_miss()
+    driver.scheduler.claim_margin.note_miss(2.5)
     driver.at(seconds_later)
     return driver
 
@@ -23,7 +22,7 @@ def test_slow_claims_alone_do_not_change_the_order():
     driver.submit(ttl=8)
     driver.scan()
 
-    driver.scheduler.claim_margin.note_claim(2.5)
+    driver.scheduler.claim_margin.note_lead_time(2.5)
     driver.at(0)
 
     assert driver.order() == [0, 1]
@@ -56,13 +55,23 @@ def test_margin_shrinks_over_time(seconds, margin):
     assert driver_after_miss(seconds_later=seconds).scheduler.claim_margin.seconds == margin
 
 
-def test_fast_claims_undo_the_margin_of_a_stall():
-    margin = Driver().scheduler.claim_margin
+@pytest.mark.parametrize("threads", [1, 8, 100])
+def test_stall_of_every_thread_leaves_no_margin(threads):
+    margin = Driver(threads=threads).scheduler.claim_margin
+
+    for _ in range(threads):
+        margin.note_miss(30)
+
+    assert margin.seconds == 0
+
+
+def test_fast_starts_undo_the_margin_of_a_slow_spell():
+    margin = Driver(threads=2).scheduler.claim_margin
     for _ in range(8):
-        margin.note_claim(15)
-        margin.note_miss()
+        margin.note_miss(15)
+    assert margin.seconds > 15
 
-    for _ in range(20):
-        margin.note_claim(0.05)
+    for _ in range(3):
+        margin.note_lead_time(0.05)
 
-    assert margin.seconds < 3
+    assert margin.seconds == pytest.approx(3.15)
