@@ -12,7 +12,9 @@ FACTOR = 1.5
 SLACK = {"missed deadlines": 5, "start latency": 3, "hook delay": 5, "cost": 0.001}
 """A figure is worse if it exceeds `FACTOR` times the other figure, plus this."""
 
-NETWORK_SEEDS = range(3)
+RUN_COUNTS = (1, 3, 5)
+"""A deployment at the edge of its capacity can differ by chance. So while the median of a figure is
+worse, the plan is repeated with more network seeds."""
 
 
 @contextmanager
@@ -58,17 +60,13 @@ def worse_figures(figures, old_run, new_run):
     """Describe the figures that are repeatably worse. Each run is a function of a network seed."""
     descriptions = []
     for phase, name in figures:
-        new = new_run(0)[phase][name]
-        # The first check often saves the other run.
-        if new <= SLACK[name] or not _is_worse(name, old_run(0)[phase][name], new):
+        if new_run(0)[phase][name] <= SLACK[name]:  # this often saves the other run
             continue
-        # A deployment at the edge of its capacity can differ by chance.
-        old = median(old_run(seed)[phase][name] for seed in NETWORK_SEEDS)
-        new = median(new_run(seed)[phase][name] for seed in NETWORK_SEEDS)
-        if _is_worse(name, old, new):
+        for count in RUN_COUNTS:
+            old = median(old_run(seed)[phase][name] for seed in range(count))
+            new = median(new_run(seed)[phase][name] for seed in range(count))
+            if new <= FACTOR * old + SLACK[name]:
+                break
+        else:
             descriptions.append(f"{name} ({phase}): {old} -> {new}")
     return descriptions
-
-
-def _is_worse(name, old, new):
-    return new > FACTOR * old + SLACK[name]

@@ -33,7 +33,7 @@ def copy_package(folder, patch):
     return folder
 
 
-def missing(*counts):
+def missing(counts):
     """Return a run that misses so many deadlines with each network seed."""
     return lambda seed: {"after": {"missed deadlines": counts[seed]}}
 
@@ -68,15 +68,15 @@ def test_bad_arguments_are_refused(arguments):
 @pytest.mark.parametrize(
     ("counts", "findings"),
     [
-        pytest.param((40, 30, 10), ["missed deadlines (after): 10 -> 30"], id="repeatable"),
-        pytest.param((40, 10, 10), [], id="chance"),
-        pytest.param((20, 20, 20), [], id="within the tolerance"),
+        pytest.param((40, 30, 10, 10, 35), ["missed deadlines (after): 10 -> 30"], id="repeatable"),
+        pytest.param((40, 40, 10, 10, 10), [], id="chance"),
+        pytest.param([20] * 5, [], id="within the tolerance"),
     ],
 )
 def test_only_repeatable_differences_are_reported(counts, findings):
     figures = [("after", "missed deadlines")]
 
-    assert worse_figures(figures, missing(10, 10, 10), missing(*counts)) == findings
+    assert worse_figures(figures, missing([10] * 5), missing(counts)) == findings
 
 
 def test_lasting_trouble_is_printed_without_failing(capsys):

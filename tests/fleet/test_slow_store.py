@@ -38,8 +38,8 @@ def record_hook_delays(fleet):
 def start_import(fleet, threads):
     """Return an app with one worker, which is busy with a large batch."""
     app = App(fleet, threads=threads)
-    fleet.submit_batch([{"takes": fleet.vary(threads / 2)} for _ in range(400)])
-    app.traffic(1, 10, ttl_seconds=10)
+    fleet.submit_batch([{"takes": fleet.vary(threads / 2)} for _ in range(200)])
+    app.traffic(2, 10, ttl_seconds=10)
     return app
 
 
@@ -104,7 +104,7 @@ def test_stall_during_a_read_costs_no_later_task_its_deadline(fleet, stall, thre
     fleet.cloud.delay = stall_first_read
     fleet.submit({"takes": 0}, ttl_seconds=10)
     fleet.run(35)
-    ids = app.traffic(1, 30, ttl_seconds=10)
+    ids = app.traffic(2, 20, ttl_seconds=7)
     fleet.run(10)
 
     assert stalled_reads
