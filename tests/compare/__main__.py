@@ -17,6 +17,7 @@ from tests.released import RELEASES
 from tests.released.code import ROOT, unpack
 
 DEFAULT_SEED_COUNT = 72
+OLDEST_BASE = "f10c27e3"
 
 
 def main(arguments=None, package=ROOT):
@@ -33,9 +34,16 @@ def main(arguments=None, package=ROOT):
             base = unpack(options.base, folder)
         except subprocess.CalledProcessError:
             parser.error(f"Can't read {options.base!r}. Check the name, or fetch the full history.")
+        if _is_before(options.base, OLDEST_BASE):
+            parser.error(f"The simulator can't run commits before release 0.8 ({OLDEST_BASE}).")
         seeds = range(options.first, options.first + options.seeds)
         with runner_for(base) as run_old, runner_for(package) as run_new:
             return report(seeds, options.base, partial(check_seed, run_old, run_new))
+
+
+def _is_before(commit, other):
+    command = ["git", "merge-base", "--is-ancestor", commit, f"{other}~"]
+    return subprocess.run(command, cwd=ROOT, capture_output=True, check=False).returncode == 0
 
 
 def check_seed(run_old, run_new, seed):
@@ -48,7 +56,7 @@ def check_seed(run_old, run_new, seed):
 
 
 def report(seeds, commit, check):
-    print(f"Comparing with {commit} on seeds {seeds[0]} to {seeds[-1]}.", flush=True)
+    print(f"Comparing with {commit} from seed {seeds[0]} on. Only findings are shown.", flush=True)
     worse_count = lasting_count = 0
     with ThreadPoolExecutor(os.cpu_count()) as pool:
         for seed, (regressions, lasting_trouble) in zip(seeds, pool.map(check, seeds), strict=True):
@@ -65,4 +73,7 @@ def report(seeds, commit, check):
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    try:
+        sys.exit(main())
+    except KeyboardInterrupt:
+        sys.exit(130)

@@ -59,7 +59,9 @@ def test_crash_is_reported_as_a_regression(last_release, tmp_path, capsys):
     assert "ZeroDivisionError" in capsys.readouterr().out
 
 
-@pytest.mark.parametrize("arguments", [["--base", "no-such-commit"], ["--seeds", "0"]])
+@pytest.mark.parametrize(
+    "arguments", [["--base", "no-such-commit"], ["--base", RELEASES[0]], ["--seeds", "0"]]
+)
 def test_bad_arguments_are_refused(arguments):
     with pytest.raises(SystemExit, match="2"):
         main(arguments)
