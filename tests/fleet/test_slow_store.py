@@ -56,9 +56,12 @@ def test_idle_worker_takes_over_a_busy_peers_tasks(fleet):
     assert fleet.waits.keys() >= set(ids)
 
 
-@pytest.mark.parametrize(("workers", "rate"), [(1, 1), heavy(1, 10), heavy(2, 10), heavy(4, 10)])
-def test_steady_expiries_call_their_hooks_within_seconds(fleet, workers, rate):
-    app = App(fleet, workers)
+@pytest.mark.parametrize(
+    ("workers", "rate", "sweep_interval"),
+    [(1, 1, 60), (1, 1, None), heavy(1, 10, 60), heavy(2, 10, 60), heavy(4, 10, 60)],
+)
+def test_steady_expiries_call_their_hooks_within_seconds(fleet, workers, rate, sweep_interval):
+    app = App(fleet, workers, sweep_interval=sweep_interval)
     delays = record_hook_delays(fleet)
     slow_down(app, 0.3)
 

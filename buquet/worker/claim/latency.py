@@ -38,7 +38,7 @@ def report_latency(context: ClaimContext, seconds: float, *, has_won: bool) -> N
         logger.warning(
             "The store is slow: claiming a task takes %.1f s. If it is overloaded, more workers "
             "may not help; submit fewer tasks, batch them with submit_many, or raise the store's "
-            "request limit. Until it recovers, late tasks take longer to be marked as expired.",
+            "request limit. Until it recovers, late tasks can take longer to be marked as expired.",
             latency,
         )
 

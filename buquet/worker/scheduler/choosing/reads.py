@@ -90,7 +90,8 @@ class Reads:
         if self._sweeps and self._table.is_late(batch.entry.key):
             return True  # the expiry thread already uses all the room that there is
         if batch.deadline <= self._load.now + self._claim_margin.seconds:
-            return self._reads_in_flight >= window
+            # Without an expiry thread, as in a burst, only these reads mark tasks as expired.
+            return self._sweeps and self._reads_in_flight >= window
         return may_be_taken and self._reads_in_flight >= window + self._peer_read_credit
 
     def begin(self, candidate: Candidate) -> None:
