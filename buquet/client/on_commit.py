@@ -27,10 +27,11 @@ from buquet.core import id_runs
 from buquet.core.model import Task
 from buquet.core.transitions import Facts
 from buquet.errors import StoreError, StoreUnavailable, SubmitUnclear
+from buquet.ledger.compare_and_set import MAX_SENDS, RESEND_TIMEOUT_SECONDS
 from buquet.ledger.payloads import MAX_INLINE_BYTES
 from buquet.store.bucket import CLOCK_PROBE_KEY
 from buquet.store.location import is_bucket
-from buquet.store.patience import new_operation
+from buquet.store.patience import new_operation, with_shared_deadline
 
 MAX_CALLS_IN_ORDER = 8
 """A commit with up to this many calls to buckets stores them one by one. A site whose worker has
@@ -145,12 +146,12 @@ def _store_one_by_one(calls: Sequence[DirectCall]) -> None:
 
     An upload that has timed out keeps draining from the network's buffers, so the next upload can
     time out too, although it would succeed alone. Each abandoned upload therefore allows one more
-    try, as long as the store responds to a small request.
+    try, as long as the store responds to a small write.
     """
     spare_tries = sum(call.size > MAX_INLINE_BYTES and call.has_timed_out for call in calls)
     for position, call in enumerate(calls, start=1):
         while not call.is_done:
-            if call.write_error and not _is_reachable(call.queue):
+            if call.write_error and not _answers_writes(call.queue):
                 raise call.write_error
             try:
                 finish = call.start(partial(_read_facts, call.queue, len(calls) - position))
@@ -172,14 +173,21 @@ def _is_timeout(error: StoreError | SubmitUnclear) -> bool:
     return not isinstance(cause, StoreError)
 
 
-def _is_reachable(queue: Queue) -> bool:
-    """Return whether a queue's store responds to a small request."""
-    try:
-        with shielded():
-            queue.store.get(CLOCK_PROBE_KEY)
-    except StoreError as error:  # a producer may have no permission to read
-        return not isinstance(error, StoreUnavailable)
-    return True
+@with_shared_deadline
+def _answers_writes(queue: Queue) -> bool:
+    """Return whether a queue's store responds to an empty write with a made-up etag.
+
+    A read wouldn't do. If only writes hung, the view would wait for every spare try to time out.
+    """
+    for _ in queue.ledger.tries(MAX_SENDS, within=RESEND_TIMEOUT_SECONDS):
+        try:
+            with shielded():
+                queue.store.put(CLOCK_PROBE_KEY, b"", if_match="1")
+        except Exception as error:  # noqa: BLE001 -- a store may deny the write or reject the etag
+            if isinstance(error, StoreUnavailable):
+                continue
+        return True
+    return False
 
 
 def _unblocked_calls(window: dict[Call, frozenset[str]]) -> Iterator[Call]:

@@ -6,9 +6,9 @@ import threading
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from functools import partial
-from itertools import count
+from itertools import count, cycle
 from types import SimpleNamespace
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 from attrs import frozen
@@ -36,6 +36,7 @@ from buquet.errors import StoreUnclear
 from buquet.handlers.options import OnConflict
 from buquet.ledger.payloads import MAX_INLINE_BYTES
 from buquet.store.base import REQUIRED_MEMBERS
+from buquet.store.bucket import CLOCK_PROBE_KEY
 from tests.contrib.buckets import ALIASES, WatchedBucket, new_buckets, number_in
 from tests.contrib.django.project.outbox import outbox_installed
 from tests.contrib.django.project.settings import BACKEND
@@ -539,17 +540,49 @@ def test_uploads_that_keep_failing_get_a_limited_number_of_tries(site, first, co
     assert len(failed) == tries
 
 
-@only("django", "sqlalchemy")
-def test_a_store_that_dies_midway_gets_only_one_more_request(site):
-    failed = fail_uploads(range(1, 100))
+def answer_probes(act):
+    """Call `act` before each write that only checks whether the store is up."""
+    store = get_queue().store
+    put = store.put
 
-    with (
-        patch.object(get_queue().store, "get", side_effect=time_out) as get,
-        pytest.raises(StoreUnavailable),
-    ):
+    def act_and_put(key, body, **options):
+        if key == CLOCK_PROBE_KEY:
+            act()
+        return put(key, body, **options)
+
+    store.put = act_and_put
+
+
+@only("django", "sqlalchemy")
+def test_a_store_whose_writes_hang_gets_only_one_more_request(site, clock):
+    failed = fail_uploads(range(1, 100))
+    probes = []
+
+    def hang():
+        probes.append(clock.now())
+        clock.advance(seconds=10)
+        time_out()
+
+    answer_probes(hang)
+    with pytest.raises(StoreUnavailable):
         commit_large_calls(site)
 
-    assert (len(failed), get.call_count) == (2, 1)
+    assert (len(failed), len(probes)) == (2, 1)
+
+
+@only("sqlalchemy")
+@pytest.mark.parametrize(
+    "error",
+    [StoreAccessDenied("Denied."), StoreUnclear("Connection reset."), ValueError("Bad etag.")],
+)
+def test_a_denied_or_interrupted_probe_does_not_stop_the_fallback(site, error):
+    fail_uploads([1, 2])
+    answer_probes(Mock(side_effect=cycle([error, None])))
+
+    commit_large_calls(site)
+
+    assert stored_numbers() == list(range(12))
+    assert get_queue().store.get(CLOCK_PROBE_KEY) is None
 
 
 @only("sqlalchemy")
