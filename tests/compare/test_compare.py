@@ -109,7 +109,7 @@ def test_each_incident_affects_both_versions(runners, incident, store):
     "change", [{"store": "queueing"}, {"store": "throttling"}, {"has_bursts": True}], ids=str
 )
 def test_capacity_and_bursts_affect_both_versions(runners, change):
-    plan = Plan(incidents=("spike",), threads=(32,), rate=0.5)
+    plan = Plan(incidents=("spike",), threads=(32, 32), rate=0.5)
 
     for run in runners:
         assert run(plan, 0) != run(plan._replace(**change), 0)
