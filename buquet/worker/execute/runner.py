@@ -118,7 +118,7 @@ class Runner:
         if claim.cancel_requested:  # a release cancels it, and gives back the attempt
             claim.ran_seconds = 0.0
             return Outcome(claim, transitions.release)
-        if task.is_expired_at(latest):
+        if task.expires_at and task.is_expired_at(latest):
             is_starting = child and not child.is_ready
             cause = expiry_reasons.SLOW_START if is_starting else expiry_reasons.BACKLOG
             return Outcome(claim, partial(transitions.expire_unstarted, cause=cause))

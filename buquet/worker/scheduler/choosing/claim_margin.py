@@ -49,7 +49,7 @@ class ClaimMargin:
     def note_lead_time(self, seconds: float) -> None:
         """Record the lead time of a task that can still start."""
         self._lead_times.append(seconds)
-        if self.seconds:
+        if self._seconds_at_last_miss and self.seconds:
             self._seconds_at_last_miss = min(self._seconds_at_last_miss, self._max_seconds())
 
     def note_wasted_read(self, candidate: Candidate, seconds: float) -> None:
