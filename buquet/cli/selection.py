@@ -20,8 +20,10 @@ from buquet.cli.session import Session
 from buquet.client.change.actions import Action
 from buquet.client.query.arguments import parse_input_filter
 from buquet.client.query.headers import parse_headers
+from buquet.client.query.listing import MAX_FIRST_PAGE_REQUESTS
 from buquet.client.query.selection import Filters, Selection
 from buquet.client.query.spelling import spellings_to_try
+from buquet.client.query.stats import LateCount
 from buquet.client.queue import Queue
 from buquet.core import texts, times
 from buquet.core.model import TaskStatus
@@ -133,12 +135,19 @@ class Selector:
         filters = self.filters(queue.now(), action.default_statuses) | {"limit": self.limit}
         filters["due_after"] = queue.now() if action.selects_only_not_yet_due else None
         wanted = select(session, queue, filters)
-        show.print_late_tasks_notice(queue.inspector.count_late(evolve(wanted, limit=None)))
+        late = count_late(session, queue, wanted)
+        show.print_late_tasks_notice(late)
         ids = list(action.ids_in_order(queue.inspector.tasks(wanted)))
         warn_about_unknown_queues(wanted)
-        if not ids:
+        if not (ids or late.number or _has_skipped_due_tasks(queue, wanted)):
             self.suggest_spellings(queue)
         return ids
+
+    def say_that_nothing_matches(self, queue: Queue) -> None:
+        """Say that no task was found, and which spellings to try."""
+        is_filtered = self.has_filters or self.limit == 0
+        show.note("No tasks match." if is_filtered else "There are no tasks.")
+        self.suggest_spellings(queue)
 
     def suggest_spellings(self, queue: Queue) -> None:
         """Say which spellings to try, now that these filters have matched no task."""
@@ -146,6 +155,21 @@ class Selector:
         for spelling in spellings_to_try(self.task_type, self.arguments or (), known_types):
             quoted = texts.clean(shlex.quote(spelling.text))
             show.note(f"{spelling.reason}, try: --{spelling.filter_name} {quoted}")
+
+
+def _has_skipped_due_tasks(queue: Queue, wanted: Selection) -> bool:
+    """Return whether a short search finds a task that was left out only because it is due."""
+    if wanted.due_after is None:
+        return False
+    including_due = evolve(wanted, due_after=None, limit=1)
+    return any(queue.inspector.tasks(including_due, MAX_FIRST_PAGE_REQUESTS))
+
+
+def count_late(session: Session, queue: Queue, wanted: Selection) -> LateCount:
+    """Count the late tasks that will match after a sweep, unless `--quiet` would hide the count."""
+    if session.quiet:
+        return LateCount()
+    return queue.inspector.count_late(evolve(wanted, limit=None))
 
 
 # --- named queues

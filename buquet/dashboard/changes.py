@@ -10,7 +10,7 @@ from typing import Any
 from attrs import evolve
 
 from buquet.client.change.actions import action_named
-from buquet.client.change.update import ChangeReport
+from buquet.client.change.update import ChangeReport, expired_notice
 from buquet.client.query.selection import Selection
 from buquet.core import texts
 from buquet.core.model import Task, TaskStatus
@@ -68,6 +68,8 @@ class ChangeRequest:
         self._is_from_task_page = "which" not in form
         self._archives = self._action.makes_copies and is_all
         """Whether the originals are archived, so that a repeat continues with the other tasks."""
+        self._expired_count = 0
+        """How many overdue tasks the change has expired as a side effect."""
         self._selection = self._build_selection(now)
 
     def _build_selection(self, now: datetime) -> Selection:
@@ -86,7 +88,9 @@ class ChangeRequest:
         back = self._view.link_to_list("Back", **self._filters)
         if number == texts.count(0, "task"):
             title = f"No tasks to {action_label(self._name).lower()}"
-            return Page(title=title, body=markup(self._describe_tasks(), tag.p(back)))
+            late = self._view.queue.inspector.count_late(self._selection)
+            late_warning = widgets.late_tasks_warning(late)
+            return Page(title=title, body=markup(late_warning, self._describe_tasks(), tag.p(back)))
         verb, _, adverb = action_label(self._name).partition(" ")
         label = f"{verb} {number} {adverb}".strip()
         form = self._view.form(
@@ -163,7 +167,13 @@ class ChangeRequest:
         offered = {**self._deadline, "archive": self._archives, "dependents": self._with_dependents}
         options: Any = {name: offered[name] for name in offered if name in self._action.options}
         by = self._view.request.viewer.name
-        return self._view.queue.change_many(self._name, ids, by=by, **options)
+        queue = self._view.queue
+        with queue.inspector.collecting_expired_ids() as expired_ids:
+            report = queue.change_many(self._name, ids, by=by, **options)
+        if self._name == "expire":  # these tasks are the result, not a side effect
+            expired_ids.difference_update(ids)
+        self._expired_count += len(expired_ids)
+        return report
 
     def _continue_form(self, untried: Sequence[str] | None) -> Markup | None:
         return self._view.form(
@@ -186,6 +196,7 @@ class ChangeRequest:
             title=f"{texts.count(len(changed), 'task')} {done}",
             body=markup(
                 tag.p(stopping) if running else None,
+                tag.p(expired_notice(self._expired_count)) if self._expired_count else None,
                 tag.h2(f"{texts.count(len(errors), 'task')} not {done}") if errors else None,
                 widgets.partial_list(items, len(errors)) if errors else None,
                 form,

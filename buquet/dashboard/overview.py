@@ -26,7 +26,8 @@ MAX_TASKS_SHOWN_PER_WORKER = 20
 
 ESTIMATE_NOTE = "~ marks estimates: there are too many tasks to read them all."
 PARTIAL_COUNT_NOTE = (
-    "+ means that there may be more, also of other types. The command {program} stats counts all."
+    "+ means that there may be more, also of other types. "
+    "The command {program} stats --json counts all."
 )
 
 UNKNOWN_QUEUE_NOTE = "The sums leave out the types whose queue no live worker reports."

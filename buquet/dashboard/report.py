@@ -19,7 +19,14 @@ from buquet.core import texts
 from buquet.dashboard import filters, tasks
 from buquet.dashboard.markup import Markup, markup, tag
 from buquet.dashboard.page import Page
-from buquet.dashboard.widgets import View, note, table, warning, with_wrap_points
+from buquet.dashboard.widgets import (
+    View,
+    late_tasks_warning,
+    note,
+    table,
+    warning,
+    with_wrap_points,
+)
 from buquet.errors import InvalidOptions
 
 MAX_TASKS_REPORTED = 10_000
@@ -50,11 +57,13 @@ def report(view: View) -> Page:
         ),
         class_="warning",
     )
+    late = view.queue.inspector.count_late(wanted)
     body = markup(
         form,
+        late_tasks_warning(late),
         warning(wanted.notice),
         partial if is_partial else None,
-        _tables(view, reports, chosen) if reports or not is_partial else None,
+        _tables(view, reports, chosen) if reports or not (is_partial or late.number) else None,
     )
     return Page(title="Report", body=body)
 

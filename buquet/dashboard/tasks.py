@@ -76,15 +76,16 @@ def tasks(view: View) -> Page | Redirect:
         return Page(title="Tasks", body=body, status=HTTPStatus.BAD_REQUEST)
     # Sort again, since a bucket lists tasks only roughly in order.
     shown = order.first(found[:TASKS_PER_PAGE], TASKS_PER_PAGE)
+    late = view.queue.inspector.count_late(wanted)
     return Page(
         title="Tasks",
         body=markup(
             status_links(view, chosen),
             filter_form(view, chosen, shown),
-            widgets.late_tasks_warning(view.queue.inspector.count_late(wanted)),
+            widgets.late_tasks_warning(late),
             warning(wanted.notice),
             note,
-            _task_table(view, shown, chosen, order) if shown or not note else None,
+            _task_table(view, shown, chosen, order) if shown or not (note or late.number) else None,
             _pagination(view, page, has_more=len(found) > TASKS_PER_PAGE),
         ),
     )

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from datetime import timedelta
 from typing import Annotated, Any
 
@@ -21,10 +21,10 @@ from buquet.cli.options import (
     option,
 )
 from buquet.cli.output import lists, show
-from buquet.cli.selection import Selector, find_dependencies, resolve_ids
+from buquet.cli.selection import Selector, count_late, find_dependencies, resolve_ids
 from buquet.cli.session import Session
 from buquet.client.change.actions import ACTIONS
-from buquet.client.change.update import CancelReport, ChangeReport
+from buquet.client.change.update import CancelReport, ChangeReport, expired_notice
 from buquet.client.queue import Queue
 from buquet.core import texts
 from buquet.core.model import Task, TaskStatus
@@ -78,11 +78,18 @@ def cancel(
     if selector.sole_type_filter is None:
         change.run(selector)
         return
-    with session.queue() as queue:  # the batches of a type are found without reading any
+    with session.queue() as queue, _reporting_expired_tasks(queue) as expired_ids:
+        # The batches of a type are found without reading any.
         report = queue.cancel_by_type(selector.sole_type_filter, dry_run=dry_run, reason=reason)
-        if not (report.cancelled or report.requested or report.errors):
+        overdue_count = len(expired_ids)
+        if dry_run:  # the overdue tasks are still pending, but the report omits them
+            wanted = queue.inspector.select(selector.filters(queue.now(), [TaskStatus.EXPIRED]))
+            late = count_late(session, queue, wanted)
+            show.print_late_tasks_notice(late)
+            overdue_count = late.number
+        if not (report.cancelled or report.requested or report.errors or overdue_count):
             selector.suggest_spellings(queue)
-    change.print_summary(asdict(report))
+        change.print_summary(asdict(report))
     for batch_id, text in report.errors.items():
         show.error(f"batch {batch_id}: {texts.clean(text)}")
     if report.errors:
@@ -162,6 +169,17 @@ def resubmit(
     _BulkCommand(session, "resubmit", dry_run, options).run(selector)
 
 
+@contextmanager
+def _reporting_expired_tasks(queue: Queue) -> Iterator[set[str]]:
+    """Yield the ids of the overdue tasks that a block expires, and finally print their number."""
+    with queue.inspector.collecting_expired_ids() as expired_ids:
+        try:
+            yield expired_ids
+        finally:  # a refused change expires them too
+            if expired_ids:
+                show.note(expired_notice(len(expired_ids)))
+
+
 _JsonReport = dict[str, Any]
 """The JSON report of a bulk change: task ids by what happened to them, and errors by id."""
 
@@ -180,19 +198,21 @@ class _BulkCommand:
         """Change the selected tasks, report on them, and exit with the right code."""
         if selector.task_ids and selector.limit is not None:
             raise InvalidOptions("Pass ids or --limit, not both.")
-        with self.session.queue() as queue:
+        with self.session.queue() as queue, _reporting_expired_tasks(queue) as expired_ids:
             if selector.task_ids:
-                code = self._change_by_ids(queue, selector.task_ids)
+                code = self._change_by_ids(queue, selector.task_ids, expired_ids)
             else:
                 ids = selector.find(self.session, queue, ACTIONS[self.action])
                 code = self._change_in_chunks(queue, ids)
         if code:
             raise typer.Exit(code)
 
-    def _change_by_ids(self, queue: Queue, typed: list[str]) -> int:
+    def _change_by_ids(self, queue: Queue, typed: list[str], expired_ids: set[str]) -> int:
         """Change and show the tasks whose ids were typed. Return the exit code."""
         ids, errors = resolve_ids(queue, typed)
         report = queue.change_many(self.action, ids, dry_run=self.is_dry_run, **self.options)
+        if self.action == "expire":  # these tasks are the result, not a side effect
+            expired_ids.difference_update(ids)
         errors += report.errors.values()
         code = show.report_errors(errors, has_no_success=not report.changed)
         with self._ids_to_stderr_if_stdout_fails(self._json_report(report)):

@@ -78,7 +78,11 @@ def _show_finding(finding: Finding) -> None:
 
 def examine_queue(queue: Queue) -> Iterator[Finding]:
     """Check the store and, if it works, its contents."""
-    stats = cache(queue.stats)  # on S3, counting takes many requests
+
+    @cache  # on S3, counting takes many requests
+    def stats() -> Stats:
+        return queue.inspector.stats(queue.workers(), is_quick=False, can_sample_ended=True)
+
     checks = {
         "workers": _check_workers,
         "handlers": lambda _: _check_types_without_worker(queue, stats),
@@ -168,7 +172,8 @@ def _check_overdue_tasks(queue: Queue, stats: GetStats) -> Iterator[Finding]:
         else:
             advice = "No worker is alive."
         fault = f"A task of type {task_type} has been due since {texts.when(oldest, now)}. {advice}"
-    fine = f"No task is long overdue{', unless it is paused' if found.paused else ''}."
+    unless_paused = ", unless it is paused" if found.paused else ""
+    fine = f"No task that can still run has been due for long{unless_paused}."
     yield ok_or_problem("due tasks", fault, fine)
     late = total_late(found)
     if late.notice:

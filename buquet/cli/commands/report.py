@@ -22,10 +22,6 @@ from buquet.client.query.report import (
 from buquet.client.queue import Queue
 from buquet.core.texts import clean
 from buquet.process.exits import DONE
-from buquet.store.prices import price_of
-
-LONG_READ_REQUESTS = 1000
-"""From this many requests on, a report says first what it will cost."""
 
 
 def report(session: Session, *, selector: Selector) -> None:
@@ -37,13 +33,11 @@ def report(session: Session, *, selector: Selector) -> None:
         if selector.task_ids:
             tasks, code = read_tasks(queue, selector.task_ids)
             reports = report_on(tasks, queue.now())
+            if not reports:
+                selector.say_that_nothing_matches(queue)
         else:
             reports = _report_on_matches(session, queue, selector)
             code = DONE
-        if not reports:
-            is_filtered = selector.has_filters or selector.limit == 0
-            show.note("No tasks match." if is_filtered else "There are no tasks.")
-            selector.suggest_spellings(queue)
     if session.as_json:
         show.say_json({name: each.to_dict() for name, each in reports.items()})
     else:
@@ -72,15 +66,15 @@ def _report_on_matches(session: Session, queue: Queue, selector: Selector) -> di
     now = queue.now()
     wanted = selection.select(session, queue, selector.filters(now) | {"limit": selector.limit})
     batches, requests = queue.inspector.estimate_list(wanted)
-    if (total := sum(requests.values())) >= LONG_READ_REQUESTS:
-        show.note(
-            f"Reading {'about' if selector.limit is None else 'up to'} {batches:,} batches: "
-            f"{total:,} requests, ${max(price_of(requests), 0.001):.3f} on AWS."
-        )
+    show.announce_long_read(batches, requests, is_upper_bound=selector.limit is not None)
     with show.progress(batches or None) as advance:
         reports = report_on(queue.inspector.tasks(wanted, advance=advance), now)
     if any(each.lacks_tasks for each in reports.values()):
         show.note(UNIQUE_KEY_CAVEAT)
+    late = selection.count_late(session, queue, wanted)
+    if not (reports or late.number):
+        selector.say_that_nothing_matches(queue)
+    show.print_late_tasks_notice(late)
     selection.warn_about_unknown_queues(wanted)
     return reports
 

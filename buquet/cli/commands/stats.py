@@ -51,7 +51,14 @@ def stats(session: Session, *, queue_name: QueueNames = None) -> None:
 def count_tasks_and_show(session: Session, queue: Queue, queue_name: list[str] | None) -> None:
     """Count all tasks, or those of some named queues, and print the counts."""
     wanted = select(session, queue, {"queue_name": split_names(queue_name)})
-    found = queue.inspector.stats(queue.workers(), wanted.queues, is_quick=False)
+    is_for_program = session.as_json or show.terminal() is None
+    found = queue.inspector.stats(
+        queue.workers(),
+        wanted.queues,
+        is_quick=False,
+        can_sample_ended=not is_for_program,
+        announce_reads=lambda batches: show.announce_long_read(batches, {"get": batches}),
+    )
     warn_about_unknown_queues(wanted)
     if session.as_json:
         show.say_json(_as_json(found))
@@ -216,7 +223,8 @@ def _footnotes(found: Stats) -> Iterator[Text]:
     if found.is_estimate or found.sampled:
         yield Text("~ is an estimate.", "dim")
     if found.cut:
-        yield Text(f"+ means that there may be more: `{hints.program()} stats` counts all.", "dim")
+        command = f"{hints.program()} stats --json"
+        yield Text(f"+ means that there may be more: `{command}` counts all.", "dim")
 
 
 def _column_widths(rows: Sequence[tuple[str, ...]], width: int) -> tuple[int, list[int]]:

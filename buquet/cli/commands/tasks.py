@@ -282,13 +282,12 @@ def list_tasks(
             fill = queue.inspector.with_payloads
             found = (fill(task) if task.forget_input else task for task in search)
         number = lists.show_list(islice(found, most), queue.now(), layout, names)
+        late = selection.count_late(session, queue, wanted)
         if selector.limit is None and number == most and next(found, None) is not None:
             show.note(f"Showing only the first {number}. Use --limit N or --all to see more.")
         elif search.is_truncated:
             show.note("Tasks that have just started may be missing. Use --all to search them all.")
-        elif number == 0 and most != 0:
-            show.note("No tasks match." if selector.has_filters else "There are no tasks.")
-            selector.suggest_spellings(queue)
-        if not session.quiet:
-            show.print_late_tasks_notice(queue.inspector.count_late(wanted))
+        elif number == 0 and most != 0 and not late.number:
+            selector.say_that_nothing_matches(queue)
+        show.print_late_tasks_notice(late)
         selection.warn_about_unknown_queues(wanted)

@@ -232,6 +232,11 @@ class BulkChange:
         return self.transition
 
 
+def expired_notice(number: int) -> str:
+    """Return the sentence that says how many overdue tasks a change expired as a side effect."""
+    return f"{count(number, 'overdue task was', 'overdue tasks were')} marked as expired."
+
+
 def normalize_ids(task_ids: Iterable[str]) -> list[str]:
     """Return one id or many as a list, in lower case and without duplicates."""
     return list(

@@ -49,7 +49,7 @@ QUICK_COUNT_FUTURE_KEYS = 10 * PAGE
 """How many entries that are not due yet are listed in addition, by a count with `is_quick`."""
 
 QUICK_COUNT_ENDED_KEYS = 3 * PAGE
-"""How many index keys of ended tasks are listed per status, by a count with `is_quick`."""
+"""How many index keys of ended tasks are listed per status, by a count that may sample them."""
 
 MAX_REPORTED_LIMITS = 20
 """How many shared limits `stats` reads and reports. It picks those with the most due tasks."""
@@ -65,13 +65,18 @@ def count_tasks(
     only: QueueFilter | None = None,
     *,
     is_quick: bool = False,
+    can_sample_ended: bool = False,
+    announce_reads: Callable[[int], object] = lambda _: None,
 ) -> Stats:
     """Count unfinished tasks, and the tasks that ended in the last day.
 
     `only` restricts the tasks, workers, limits and pauses to some queues. `is_quick` bounds the
-    requests, for a view that refreshes constantly.
+    requests, for a view that refreshes constantly. `can_sample_ended` bounds only the requests for
+    ended tasks, so that no unfinished task is overlooked. An exact count first calls
+    `announce_reads` with the number of ended batches that it will read.
     """
-    is_quick = is_quick and not isinstance(ledger.store, SqlStore)
+    if isinstance(ledger.store, SqlStore):
+        is_quick = can_sample_ended = False
     census = _TaskCounter(ledger, ledger.now(), workers, is_quick)
     alive = [record for record in workers if not record.is_lapsed_at(census.now)]
     if only:
@@ -82,7 +87,11 @@ def count_tasks(
     limits, other_limits = read_busiest_limits(
         ledger, census.tally.ready_count_by_limit, census.tally.name_by_limit, alive, census.now
     )
-    census.count_ended(listing.MAX_FIRST_PAGE_REQUESTS - len(limits) - census.late_sample_requests)
+    census.count_ended(
+        listing.MAX_FIRST_PAGE_REQUESTS - len(limits) - census.late_sample_requests,
+        announce_reads,
+        can_sample=is_quick or can_sample_ended,
+    )
     running = sum(backlog.running for backlog in unfinished.values())
     by_name = census.tally.by_name()
     pending_types = {counts.task_type for counts in by_name if counts.unfinished.pending}
@@ -266,7 +275,9 @@ class _TaskCounter:
             else:
                 counts.unfinished.running += 1
 
-    def count_ended(self, requests: int) -> None:
+    def count_ended(
+        self, requests: int, announce_reads: Callable[[int], object], *, can_sample: bool
+    ) -> None:
         store = self.ledger.store
         index = EndedIndex(self.ledger)
         since = minute_of(self.now - ENDED_COUNT_WINDOW)
@@ -277,17 +288,20 @@ class _TaskCounter:
             ):
                 sql.count_ended(store, self.tally, status, since)
             else:
-                most = QUICK_COUNT_ENDED_KEYS if self.is_quick else None
+                most = QUICK_COUNT_ENDED_KEYS if can_sample else None
                 found[status] = list(islice(index.walk(status, since), most))
                 if len(found[status]) == most:
                     self.cut.append(status)
-        reads = requests - (self.listed_keys + sum(map(len, found.values()))) // PAGE
+        key_count = sum(map(len, found.values()))
+        if not can_sample:
+            announce_reads(key_count)
+        reads = requests - (self.listed_keys + key_count) // PAGE
         # The rarest status first: what it does not need of its share is left for the others.
         rarest_first = sorted(found, key=lambda status: len(found[status]))
         for number, status in enumerate(rarest_first):
             listed = found[status]
             share = reads // (len(found) - number)
-            size = min(len(listed), share) if self.is_quick else len(listed)
+            size = min(len(listed), share) if can_sample else len(listed)
             reads -= size
             if size < len(listed):
                 self.sampled.append(status)

@@ -6,6 +6,7 @@ import math
 import re
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from datetime import datetime
 from fnmatch import fnmatchcase
 from functools import partial
@@ -24,6 +25,7 @@ from buquet.client.query.selection import Filters, QueueFilter, Selection
 from buquet.client.query.stats import LateCount, LimitUse, Stats
 from buquet.client.query.tree import Node, TreeReader
 from buquet.core import index, keys
+from buquet.core.commit import Commit
 from buquet.core.index import EntryState
 from buquet.core.model import Batch, Task, TaskStatus
 from buquet.core.records import Progress, WorkerRecord, reported_queue_by_type
@@ -284,12 +286,13 @@ class Inspector:
         *,
         known: Mapping[str, str] | None = None,
         is_quick: bool = True,
+        can_sample_ended: bool = False,
+        announce_reads: Callable[[int], object] = lambda _: None,
     ) -> Stats:
         """Count the queue's tasks. `workers` are the worker records that the caller has read.
 
         `only` restricts the count to some named queues. `known` is the result of `queue_by_type`,
-        if the caller already has it. With `is_quick`, the number of requests is limited, so a large
-        queue's counts may be estimates.
+        if the caller already has it. For the other arguments, see `counting.count_tasks`.
 
         Raises:
             InvalidOptions: if the types of a wanted queue are not known, unless the count is quick.
@@ -298,7 +301,15 @@ class Inspector:
             known = only.queue_by_type
         elif not known:
             known = self.queue_by_type(workers)
-        found = counting.count_tasks(self._ledger, workers, known, only, is_quick=is_quick)
+        found = counting.count_tasks(
+            self._ledger,
+            workers,
+            known,
+            only,
+            is_quick=is_quick,
+            can_sample_ended=can_sample_ended,
+            announce_reads=announce_reads,
+        )
         if only and not is_quick:
             only.require_known()
         return found
@@ -314,6 +325,27 @@ class Inspector:
             lambda commit: events.update(revision.event for _, revision in commit.revisions)
         )
         return events
+
+    @contextmanager
+    def collecting_expired_ids(self) -> Iterator[set[str]]:
+        """Yield a set that collects the ids of the overdue tasks that this `Queue` expires.
+
+        Any change to a batch also expires its overdue tasks, which the change's report omits.
+        """
+        expired_ids: set[str] = set()
+
+        def collect(commit: Commit) -> None:
+            for task, revision in commit.revisions:
+                is_own = revision.by == self._ledger.by  # a worker may share this queue
+                is_overdue = task.expires_at is not None and task.expires_at <= revision.at
+                if is_own and is_overdue and revision.event == "expired":
+                    expired_ids.add(task.id)
+
+        self._ledger.observers.append(collect)
+        try:
+            yield expired_ids
+        finally:
+            self._ledger.observers.remove(collect)
 
 
 def expand_batch_prefix_to_task_id(typed: str) -> str:
