@@ -12,7 +12,7 @@ REPO = Path(__file__).resolve().parents[2]
 sys.path[0] = str(REPO)  # not this folder: its modules would pass for others of the same name
 
 from scripts.bench.figures import Figure  # noqa: E402 -- of this very tree
-from scripts.bench.groups import GROUPS, ON_SEAWEEDFS  # noqa: E402
+from scripts.bench.groups import GROUPS, ON_SEAWEEDFS, WORKLOADS  # noqa: E402
 from scripts.bench.machine import machine  # noqa: E402
 from scripts.bench.report import as_json, console, show, worth  # noqa: E402
 from scripts.bench.settings import Settings  # noqa: E402
@@ -24,7 +24,9 @@ def arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="python scripts/bench", description="Measures buquet against its peers."
     )
-    parser.add_argument("groups", metavar="GROUP", nargs="*", help=f"{', '.join(GROUPS)}; else all")
+    parser.add_argument(
+        "groups", metavar="GROUP", nargs="*", help=f"{', '.join(WORKLOADS)}; else all"
+    )
     parser.add_argument("--json", action="store_true", help="print JSON and nothing else")
     usual = Settings()
     parser.add_argument(
@@ -44,10 +46,10 @@ def arguments() -> argparse.Namespace:
         help="part of the usual sizes: to try, not to measure",
     )
     given = parser.parse_args()
-    strange = set(given.groups) - set(GROUPS)
+    strange = set(given.groups) - set(WORKLOADS)
     if strange:
         parser.error(
-            f"there is no group {', '.join(sorted(strange))}; there are {', '.join(GROUPS)}"
+            f"there is no group {', '.join(sorted(strange))}; there are {', '.join(WORKLOADS)}"
         )
     if given.runs < 1 or given.latency < 0 or not 0 < given.part <= 1:
         parser.error("--runs is at least 1, --latency at least 0, --part above 0 and at most 1")
@@ -62,7 +64,7 @@ def measure(names: Sequence[str], settings: Settings, measured: dict[str, list[F
             stderr.print(f"{name}: skipped. {reason}")
             continue
         measured[name] = []
-        for figure in GROUPS[name](settings):
+        for figure in WORKLOADS[name](settings):
             stderr.print(f"{name}: {figure.what}: {worth(figure)}")
             measured[name].append(figure)
 

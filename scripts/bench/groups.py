@@ -10,6 +10,7 @@ from scripts.bench import (
     isolation,
     limits,
     mechanisms,
+    overdue,
     overload,
     process,
     prompt,
@@ -42,4 +43,7 @@ GROUPS: dict[str, Measure] = {
     "workflows": workflows.measure,
     "mechanisms": mechanisms.measure,
 }
+WORKLOADS: dict[str, Measure] = GROUPS | {"scale.overdue": overdue.measure}
+"""All that can be run by name: the groups, and a part of one."""
+
 ON_SEAWEEDFS = {"fleet", "prompt", "overload", "s3", "commit", "limits"}

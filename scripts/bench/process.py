@@ -153,7 +153,7 @@ def beside_a_backlog(settings: Settings) -> Iterator[Figure]:
         environment = os.environ | {"BUQUET_URL": f"sqlite:///{where / 'queue.db'}"}
         with worker(environment, stderr=PIPE) as process:
             next(line for line in process.stderr or () if b"'unknown'" in line)
-            peak = max(_resident(process.pid), _peak(process.pid))
+            peak = peak_megabytes(process.pid)
     what = f"the most beside {count:,} single tasks"
     yield Figure(what=what, unit="MB", runs=(peak,), aim=at_most(100))
 
@@ -200,6 +200,11 @@ def _await_polls(health: Path, count: int) -> None:
         return len(touched) >= count
 
     await_true(is_often_enough, "The worker polls")
+
+
+def peak_megabytes(pid: int) -> float:
+    """Return a process's peak memory on Linux, and its current memory elsewhere."""
+    return max(_resident(pid), _peak(pid))
 
 
 def _resident(pid: int) -> float:

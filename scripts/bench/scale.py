@@ -20,7 +20,7 @@ from buquet.testing import FakeClock
 from buquet.worker import Worker
 from buquet.worker.jobs import Claim
 from buquet.worker.run.run import Run
-from scripts.bench import history
+from scripts.bench import history, overdue
 from scripts.bench.counting import CountingStore
 from scripts.bench.figures import Beside, Figure, at_most, ratios
 from scripts.bench.settings import Settings, folder
@@ -42,6 +42,7 @@ def measure(settings: Settings) -> Iterator[Figure]:
     for kind in STORES:
         yield from prune(kind, settings)
     yield from history.measure(settings)
+    yield from overdue.measure(settings)
 
 
 # --- looking for work among many tasks

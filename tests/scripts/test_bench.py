@@ -9,9 +9,9 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from attrs import evolve
+from attrs import astuple, evolve
 
-from scripts.bench import overload, scale, site, urgent
+from scripts.bench import overdue, overload, scale, site, urgent
 from scripts.bench.figures import Aim, Beside, Figure, at_least, at_most
 from scripts.bench.report import console, show
 from scripts.bench.settings import FAR_AWAY_MS
@@ -42,6 +42,7 @@ def test_a_group_is_measured_and_stdout_holds_json_alone(
 ) -> None:
     monkeypatch.setattr(scale, "STORES", ("SQLite",))
     monkeypatch.setattr(scale, "ACTS", [evolve(act, repeats=1) for act in scale.ACTS])
+    monkeypatch.setattr(overdue, "measure", lambda _: ())  # it would install huey
 
     assert bench("scale", "--json", "--runs=2", "--part=0.0001") == 0
 
@@ -52,6 +53,16 @@ def test_a_group_is_measured_and_stdout_holds_json_alone(
     assert (poll["value"], poll["runs"], poll["aim"], poll["is_met"]) == (1, [1, 1], "≤ 1.2", True)
     time = figures["a poll, 100 due, SQLite: time"]
     assert [each["how"] for each in time["beside"]] == ["among 100", "among many"]
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize("start", [overdue.start_sweep, overdue.start_worker])
+def test_overdue_benchmark_marks_all_tasks_and_reports_every_metric(start, tmp_path: Path) -> None:
+    overdue.store_backlog(tmp_path / "backlog.db", 20)
+
+    measured = overdue.catch_up(start, tmp_path / "backlog.db", 20)
+
+    assert min(astuple(measured)) > 0
 
 
 @pytest.mark.heavy
