@@ -67,6 +67,13 @@ class Reporter:
         )
         return bool(self._hooks.expired) or any(each and each.hooks.expired for each in handlers)
 
+    def has_any_expiry_hooks(self) -> bool:
+        """Return whether this process calls a hook when tasks of at least one type expire."""
+        task_types = set(self._handlers)
+        for hooks in tuple(self.running.values()):
+            task_types.update(hooks.handlers)
+        return bool(self._hooks.expired) or any(map(self.has_expiry_hooks, task_types))
+
     def _report(self, task: Task, revision: Revision, error: AttemptError | None) -> None:
         event = revision.event
         calls_of = self._hooks.calls_of

@@ -17,37 +17,50 @@ from buquet.store import Stored
 
 
 class Lock:
-    """A lock with a lease, kept in an object. Its state is cached, to save requests."""
+    """A lock with a lease, kept in an object. Its state is cached, to save requests.
 
-    def __init__(self, ledger: Ledger, chore: str) -> None:
+    Args:
+        max_span: a stored lease that ends further ahead than this is ignored. Otherwise, after the
+            clock is set back, it would keep out every process that tries only once.
+    """
+
+    def __init__(self, ledger: Ledger, chore: str, max_span: timedelta = timedelta.max) -> None:
+        self._max_span = max_span
         self._ledger = ledger
         self._key = keys.lock_key(chore)
         self._etag: str | None = None
         self._until = EPOCH
         self._is_mine = False
+        self._holders_priority = 0
 
-    def try_acquire(self, span: timedelta) -> bool:
+    def try_acquire(self, span: timedelta, *, priority: int = 0) -> bool:
         """Acquire the lock for a span of time, unless another process holds it.
 
         Acquiring it again while more than half of the span is left costs no request.
+
+        A holder with a lower `priority` loses the lock, and finds out at its next `refresh`.
         """
         is_due = self._etag and not self._is_mine and self._until <= self._ledger.now()
         if is_due:
             # Its holder has probably renewed it, and a read costs a twelfth of a refused write.
-            renewed = self._ledger.store.get(self._key, unless=self._etag)
-            if renewed:
-                self._remember_holder(renewed, span)
+            self.refresh(span)
         for _ in range(2):
             now = self._ledger.now()
             # If it is further ahead than the span, the clock has been set back since.
             if now < self._until <= now + span:
-                if not self._is_mine:
+                if not self._is_mine and priority <= self._holders_priority:
                     return False
-                if now + span / 2 < self._until:
+                if self._is_mine and now + span / 2 < self._until:
                     return True
-            if self._write(now + span, span):
+            if self._write(now + span, span, priority):
                 return True
         return False
+
+    def refresh(self, span: timedelta) -> None:
+        """Read the lock, to learn whether another process has taken, renewed or released it."""
+        if current := self._ledger.store.get(self._key, unless=self._etag):
+            self._is_mine = False
+            self._remember_holder(current, span)
 
     def release(self) -> None:
         """Let another process acquire the lock at once, if this process holds it."""
@@ -57,8 +70,11 @@ class Lock:
         if now < self._until:
             self._write(now, timedelta(0))
 
-    def _write(self, until: datetime, span: timedelta) -> bool:
-        body = json.dumps({"by": self._ledger.by, "until": rfc3339(until)}).encode()
+    def _write(self, until: datetime, span: timedelta, priority: int = 0) -> bool:
+        fields: dict[str, object] = {"by": self._ledger.by, "until": rfc3339(until)}
+        if priority:
+            fields["priority"] = priority
+        body = json.dumps(fields).encode()
         result = put_if_unchanged(
             self._ledger.store, self._key, body, expected=self._etag, tries=self._ledger.tries
         )
@@ -76,14 +92,17 @@ class Lock:
             self._until = EPOCH
             return
         now = self._ledger.now()
+        until, self._holders_priority = _parse(current.body, now)
         # Nobody may hold it for longer than `span`: a process that does the chore once a day,
         # or had a wrong clock, must not keep out those that do it each minute.
-        self._until = min(_parse_lease_end(current.body, now), now + span)
+        self._until = min(until, now + span) if until - now <= self._max_span else now
         self._etag = current.etag
 
 
-def _parse_lease_end(body: bytes, now: datetime) -> datetime:
+def _parse(body: bytes, now: datetime) -> tuple[datetime, int]:
+    """Return the end of a stored lock's lease, and its holder's priority."""
     try:
-        return max(datetime.fromisoformat(codec.loads(body)["until"]), now)
+        fields = codec.loads(body)
+        return max(datetime.fromisoformat(fields["until"]), now), int(fields.get("priority", 0))
     except (ValueError, KeyError, TypeError):
-        return now  # nobody holds a lock that can't be read
+        return now, 0  # nobody holds a lock that can't be read

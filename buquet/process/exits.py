@@ -148,9 +148,11 @@ class ExitWatchdog:
         self._changed = self._clock.event()
         self._deadline: float | None = None
         self._exit_code = 0
+        self.is_started = False
 
     def start(self) -> None:
         """Start the thread that forces the process to exit when its deadline has passed."""
+        self.is_started = True
         threading.Thread(target=self._watch, name="buquet-last-resort", daemon=True).start()
 
     def exit_within(self, seconds: float, code: int) -> None:

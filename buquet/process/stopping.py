@@ -18,15 +18,18 @@ import os
 import signal
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
 from buquet.clock import Clock, Event, SystemClock
 from buquet.concurrency import threads
-from buquet.process.exits import CLEANUP_AFTER_GRACE_SECONDS, exit_watchdog
+from buquet.concurrency.hosts import green_library
+from buquet.events.hooks import is_in_handler_or_hook
+from buquet.process.exits import CLEANUP_AFTER_GRACE_SECONDS, INTERRUPTED, exit_watchdog
 from buquet.process.lifeline import STOP_AT_ONCE_MESSAGE, Lifeline
 from buquet.system import STOP_SIGNALS, WAKE_MAIN_THREAD_SIGNAL, open_signal_pipe
 from buquet.worker.execute.processes import refuse_threads_patched_by
+from buquet.worker.settings import DEFAULT_GRACE
 from buquet.worker.signals import signal_handlers
 
 logger = logging.getLogger(__name__)
@@ -135,6 +138,19 @@ def stop_on_signal(
 
     with handling_signals(StopRequests(on_request)):
         yield stop
+
+
+def stop_sweep_on_signal(clock: Clock) -> AbstractContextManager[Event | None]:
+    """Return a context like `stop_on_signal`, with a grace period for a sweep's hooks.
+
+    It provides None if the signals belong to another program, as under Django's `call_command`, or
+    if waiting for them would block all greenlets.
+    """
+    is_main_thread = threading.current_thread() is threading.main_thread()
+    is_own_process = exit_watchdog.is_started and is_main_thread and not is_in_handler_or_hook()
+    if not is_own_process or green_library():
+        return nullcontext()
+    return stop_on_signal(clock, INTERRUPTED, DEFAULT_GRACE.total_seconds())
 
 
 def _read_signal_pipe(read_end: int, requests: StopRequests) -> None:

@@ -8,8 +8,9 @@ from datetime import datetime, timedelta
 
 from buquet.client.queue import Queue
 from buquet.clock import Event
+from buquet.core import texts
 from buquet.ledger.reader import ListedEntry
-from buquet.sweeper.sweeper import Sweeper, SweepReport, Visit
+from buquet.sweeper.sweeper import OnProgress, Sweeper, SweepReport, Visit, count_late
 
 LEASE_EXTENSION = timedelta(seconds=17)
 """How long a worker has for a heartbeat, once a sweep has found its lease lapsed. After an outage,
@@ -30,9 +31,15 @@ class StandaloneSweeper(Sweeper):
     """
 
     def __init__(
-        self, queue: Queue, stop: Event | None = None, interval: timedelta = timedelta.max
+        self,
+        queue: Queue,
+        stop: Event | None = None,
+        interval: timedelta = timedelta.max,
+        on_progress: OnProgress | None = None,
     ) -> None:
         super().__init__(queue)
+        self._interval = min(self._interval, interval)
+        self._on_progress = on_progress or self._on_progress
         self._wait = stop.wait if stop else queue.store.clock.sleep
         self._interval_seconds = interval.total_seconds()
         self._extension_end_by_worker: dict[str, datetime] = {}
@@ -40,6 +47,15 @@ class StandaloneSweeper(Sweeper):
         self._idle_visits: dict[str, Visit] | None = None
         """In a full sweep, the visits that found no running task, by entry key. Without them, it
         would read the whole backlog again after the wait."""
+
+    def describe_unfinished(self, report: SweepReport) -> str:
+        """Return a note on why a sweep has left overdue tasks; empty if there is nothing to say."""
+        if self._should_stop():
+            return "The sweep was interrupted. The next sweep will expire any remaining tasks."
+        if count_late(report) and not self._catch_up.has_turn:
+            tasks = texts.count(count_late(report), "overdue task")
+            return f"Another process is catching up on about {tasks}, so this sweep skipped them."
+        return ""
 
     def _sweep(self, report: SweepReport, ahead: timedelta, *, full: bool) -> None:
         extensions = self._ledger.workers.extensions

@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import closing, suppress
 from datetime import datetime, timedelta
+from functools import partial
 from itertools import chain, takewhile
 from typing import TypeVar
 
@@ -22,7 +23,7 @@ from buquet.core.backlog import Backlog, backlog_of
 from buquet.core.commit import Commit
 from buquet.core.dependencies import DEPENDENCY_RECHECK_INTERVAL
 from buquet.core.index import EntryState
-from buquet.core.keys import Entry, minute_of
+from buquet.core.keys import Entry
 from buquet.core.model import Batch, Task, TaskStatus
 from buquet.core.records import WorkerRecord, pauses_that_apply
 from buquet.core.times import Duration, seconds
@@ -33,14 +34,16 @@ from buquet.ledger.dependencies import BatchById
 from buquet.ledger.ledger import Ledger
 from buquet.ledger.lock import Lock
 from buquet.ledger.reader import ListedEntry, Loaded
-from buquet.ledger.watermark import Watermark, lowest_new_entry_key
 from buquet.pickles import public
 from buquet.store import Listed, walk
 from buquet.store.base import SqlStore
 from buquet.store.check import PREFIX as CHECK_PREFIX
 from buquet.store.patience import without_retries
 from buquet.sweeper.blocked import BlockedBatches
+from buquet.sweeper.catch_up import CatchUp
+from buquet.sweeper.due import DueEntries
 from buquet.sweeper.repair import repair_index
+from buquet.sweeper.triage import Triage
 
 logger = logging.getLogger("buquet.sweeper")  # users filter their logs by this name
 
@@ -51,11 +54,15 @@ deadline."""
 DEAD_WORKER_RETENTION = timedelta(hours=1)
 """How long the record of a dead worker is kept after its lease has expired."""
 
+DEFAULT_INTERVAL = timedelta(seconds=60)
+
 _T = TypeVar("_T")
 _R = TypeVar("_R")
 _Group = tuple[str, str, str, bool]
 """The stored and declared type of some tasks, their name, and whether their entry has a limit."""
 Visit = tuple[tuple[Entry, int | None] | None, Counter[str]]
+OnProgress = Callable[[int, int | None], None]
+"""Takes the number of newly expired tasks, and the sweep's expected total if that is known."""
 
 
 @public
@@ -84,7 +91,8 @@ class SweepReport:
     pruned: int = 0
     """How many tasks were deleted because of `prune_after`."""
     backlog: dict[str, Backlog] = field(factory=dict)
-    """The tasks that are due, by type."""
+    """The tasks that are due, by type. `late` counts the overdue tasks that the sweep left to
+    another process or to the next sweep."""
 
     def add(self, done: Mapping[str, int]) -> None:
         """Add the counts of one batch, given by the names of this report's fields."""
@@ -93,6 +101,11 @@ class SweepReport:
 
 
 _COUNT_FIELDS = {each.name for each in fields(SweepReport)} - {"backlog", "planned"}
+
+
+def count_late(report: SweepReport) -> int:
+    """Return how many overdue tasks a sweep has left to a catch-up."""
+    return sum(backlog.late for backlog in report.backlog.values())
 
 
 class Sweeper:
@@ -127,7 +140,10 @@ class Sweeper:
         self._recovered: dict[str, datetime] = {}
         """The dead workers whose batches have been visited, by id, with the end of their lease."""
         self._blocked = BlockedBatches(queue.ledger, self._is_unserved, threads)
-        self._watermark = Watermark()
+        self._due_entries = DueEntries(queue.ledger)
+        self._catch_up = CatchUp(queue, threads=threads)
+        self._on_progress: OnProgress = lambda _count, _total: None
+        self._interval = DEFAULT_INTERVAL
         self._pruner = Pruner(queue.ledger, prune_after) if prune_after else None
         self._sweep_began_at = self._plan_again_at = EPOCH
         self._regular_ahead: timedelta | None = None
@@ -141,6 +157,9 @@ class Sweeper:
         self, *, full: bool = False, ahead: Duration = PLAN_AHEAD, stop: Event | None = None
     ) -> SweepReport:
         """Expire overdue tasks, recover lost tasks, delete stale entries, and plan schedules.
+
+        If hundreds of tasks are overdue and another process is already expiring them, the sweep
+        leaves them to that process, unless you pass `full`.
 
         If you have set `prune_after`, the sweep also checks a few thousand objects for tasks to
         delete, or all objects if you pass `full`.
@@ -169,10 +188,38 @@ class Sweeper:
         with self._hooks.running_pending_on_exit():
             self._plan(report, ahead)
             self._sweep(report, ahead, full=full)
+            if count_late(report) and not self._should_stop():
+                self._expire_backlog(report, ahead)
             self._ledger.recheck_unclear_commits()
         if isinstance(self._ledger.store, SqlStore):
             self._ledger.store.add_time_index()
         return report
+
+    def _expire_backlog(self, report: SweepReport, ahead: timedelta, /) -> None:
+        """Catch up on the overdue backlog, unless another process is doing so."""
+        if not self._catch_up.take_turn():
+            return
+        clock = self._ledger.store.clock
+        pause = min(self._interval, DEFAULT_INTERVAL).total_seconds()
+        swept_at = clock.monotonic()
+        total = report.expired + count_late(report)
+        with closing(self._catch_up.steps(self._sweep_began_at, self._should_stop)) as steps:
+            for step in steps:
+                report.add(step.counts)
+                self._on_progress(step.counts["expired"], max(total, report.expired))
+                self._hooks.catch_up()
+                # A systemd timer, for example, starts no other sweep while this one runs.
+                if clock.monotonic() - swept_at >= pause:
+                    self._sweep_again(report, ahead)
+                    swept_at = clock.monotonic()
+        self._sweep_again(report, ahead)  # for the batches that the catch-up has skipped
+
+    def _sweep_again(self, report: SweepReport, ahead: timedelta) -> None:
+        if not self._should_stop():
+            report.backlog = {}
+            report.errors = 0  # the same batches are tried again
+            self._plan(report, ahead)
+            self._sweep(report, ahead, full=False)
 
     def _plan(self, report: SweepReport, ahead: timedelta) -> None:
         report.planned += self._schedules.plan(ahead, regularly=ahead == self._regular_ahead)
@@ -251,9 +298,10 @@ class Sweeper:
             group = entry.task_type, entry.declared_type, entry.name, bool(entry.limit)
             ready[group] += backlog.ready - before
 
-        chosen = self._choose_visits(report, count, full=full)
+        chosen = self._all_entries() if full else self._choose_visits(report, count)
         for left, done in self._visit_in_rounds(chosen):
             report.add(done)
+            self._on_progress(done["expired"], None)
             if left:
                 count(*left)
             if self._ledger.now() >= self._plan_again_at:  # a sweep with much to expire takes long
@@ -261,21 +309,48 @@ class Sweeper:
         return ready
 
     def _choose_visits(
-        self, report: SweepReport, count: Callable[[Entry, int | None], None], *, full: bool
+        self, report: SweepReport, count: Callable[[Entry, int | None], None]
     ) -> Iterator[ListedEntry]:
         """Yield the due entries that are worth a visit, and `count` the others."""
         now = self._sweep_began_at
+        triage = Triage(now, partial(self._count_as_late, report))
         place = 0
-        for found in self._due_entries(now, report, everything=full):
-            if found.entry.key in self._written_keys:  # counted under its old key
+        for found in self._until_stopped(self._due_entries.walk(now)):
+            entry = found.entry
+            if entry.key in self._written_keys:  # counted under its old key
                 continue
-            if not (found.entry.is_waiting or self._is_left_to_workers(found.entry)):
+            if not (entry.is_waiting or self._is_left_to_workers(entry)):
                 place += 1
-            pending = self._blocked.count_pending(found.entry, now)
-            if full or (pending is None and self._is_worth_a_visit(found, place, now)):
+            pending = self._blocked.count_pending(entry, now)
+            # An overdue backlog must not use up the reads that find dead workers' tasks.
+            read_count = place - triage.left_count
+            if pending is not None or not self._is_worth_a_visit(found, read_count, now):
+                count(entry, pending)
+            elif not self._hold_back(found, triage):
                 yield found
-            else:
-                count(found.entry, pending)
+        report.errors += self._due_entries.has_gap
+        yield from triage.finish()
+
+    def _hold_back(self, found: ListedEntry, triage: Triage) -> bool:
+        """Pass an entry to the triage. Return False if it can be visited immediately instead."""
+        entry = found.entry
+        has_survived = entry.has_expired_at(self._catch_up.done_until)
+        if self._catch_up.is_working_on(entry):
+            triage.leave(entry)
+        elif entry.has_expired_at(self._sweep_began_at) and not has_survived:
+            triage.add_late(found)
+        elif triage.has_late:
+            triage.add_other(found)
+        else:
+            return False
+        return True
+
+    def _count_as_late(self, report: SweepReport, entry: Entry) -> None:
+        backlog_of(report.backlog, entry.declared_type).late += entry.count
+
+    def _all_entries(self) -> Iterator[ListedEntry]:
+        """Yield every entry of the index, except those that this sweep has written."""
+        return (each for each in self._ledger.entries() if each.entry.key not in self._written_keys)
 
     def _visit_in_rounds(self, chosen: Iterator[ListedEntry]) -> Iterator[Visit]:
         """Visit batches, and let hooks catch up whenever a few dozen tasks may have expired.
@@ -301,14 +376,14 @@ class Sweeper:
     def _until_stopped(self, items: Iterable[_T]) -> Iterator[_T]:
         return takewhile(lambda _: not self._should_stop(), items)
 
-    def run(self, stop: Event, *, interval: Duration = timedelta(seconds=60)) -> None:
+    def run(self, stop: Event, *, interval: Duration = DEFAULT_INTERVAL) -> None:
         """Sweep once per `interval`, taking turns with other sweepers.
 
         When you set the event `stop`, the sweeper gives no more tasks a final status, calls the
         remaining hooks, and returns.
         """
         self._should_stop = stop.is_set
-        interval = seconds(interval, what="interval")
+        interval = self._interval = seconds(interval, what="interval")
         lock = Lock(self._ledger, "sweep")
         # Another takes over after two intervals if this process dies.
         ahead = self._regular_ahead = max(3 * interval, PLAN_AHEAD)
@@ -333,36 +408,6 @@ class Sweeper:
             without_retries(lock.release)
 
     # --- what to visit
-
-    def _due_entries(
-        self, now: datetime, report: SweepReport, *, everything: bool
-    ) -> Iterator[ListedEntry]:
-        """Iterate over the entries that are due, oldest minute first."""
-        if everything:
-            yield from self._ledger.entries()
-            return
-        first = None
-        last = self._watermark.start(now, self._ledger.control.last.rescans)
-        try:
-            for found in self._entries_until(now, after=last):
-                first = first or found.entry
-                last = found.entry.key
-                yield found
-        except StoreError as error:
-            # Listing old minutes can time out among delete markers. Recent ones must not wait.
-            if last >= lowest_new_entry_key(now):
-                raise
-            logger.warning("Could not list older entries; the next sweep will retry: %s", error)
-            report.errors += 1
-            yield from self._entries_until(now, after=lowest_new_entry_key(now))
-        else:
-            self._watermark.advance(now, keys.ready_minute_prefix(first.minute) if first else None)
-
-    def _entries_until(self, now: datetime, *, after: str) -> Iterator[ListedEntry]:
-        minute = minute_of(now)
-        return takewhile(
-            lambda each: each.entry.minute <= minute, self._ledger.entries(after=after)
-        )
 
     def _is_worth_a_visit(self, found: ListedEntry, place: int, now: datetime) -> bool:
         entry = found.entry

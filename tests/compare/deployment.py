@@ -10,12 +10,14 @@ from tests.compare.plans import LASTING_SLOWDOWN
 from tests.fleet.capacity import Queueing, Throttling
 from tests.fleet.fleet import PRICES, new_fleet
 from tests.fleet.overload import bounded_fan_outs
+from tests.fleet.weekend import submit_overdue
 from tests.simulation.engine import Process
 
 INCIDENT_SECONDS = 30
 PHASE_SECONDS = {"before": 15, "during": INCIDENT_SECONDS, "settling": 20, "after": 40}
 SECOND_INCIDENT_DELAY = 15
 BURST_SECONDS = 20
+OVERDUE_TASKS = 3000
 
 NEVER = 99
 """The delay that is recorded for a start or a hook that hasn't happened when the run ends."""
@@ -66,6 +68,8 @@ class Deployment:
 
     def _start(self):
         fleet, plan = self.fleet, self.plan
+        if "weekend" in plan.incidents:  # the only incident that precedes the workers
+            submit_overdue(fleet, OVERDUE_TASKS, task_type="urgent")
         if plan.background == "long tasks":  # they fill the first worker, unless it is alone
             for _ in range(plan.threads[0] if len(plan.threads) > 1 else 2):
                 fleet.submit(600, "background")

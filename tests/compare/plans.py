@@ -18,6 +18,7 @@ INCIDENTS = (
     "deploy",
     "spike",
     "pause",
+    "weekend",
 )
 
 

@@ -17,10 +17,10 @@ from buquet.cli.session import Session
 from buquet.core import texts
 from buquet.core.times import format_duration
 from buquet.process import stdout
-from buquet.process.exits import DONE, FAILED
+from buquet.process.exits import DONE, FAILED, INTERRUPTED
 from buquet.process.logs import log_to_stderr
 from buquet.process.service import LOOPBACK
-from buquet.process.stopping import stop_on_signal
+from buquet.process.stopping import stop_on_signal, stop_sweep_on_signal
 from buquet.sweeper.standalone import StandaloneSweeper
 from buquet.worker.settings import DEFAULT_GRACE
 
@@ -55,10 +55,16 @@ def sweep(
         log_to_stderr(debug=session.debug, level=logging.WARNING)
         if session.site and session.site.queue is queue:
             session.site.relay()
-        report = StandaloneSweeper(queue).sweep_once(full=full)
+        with stop_sweep_on_signal(queue.store.clock) as stop, show.progress(None) as advance:
+            sweeping = StandaloneSweeper(queue, stop, on_progress=advance)
+            report = sweeping.sweep_once(full=full, stop=stop)
     counts = asdict(report, filter=lambda attribute, _: attribute.name not in ("backlog", "pruned"))
     document = {**counts, "backlog": backlog_as_json(report.backlog, "running", "late")}
     session.print_result(document, *(f"{name}: {number}" for name, number in counts.items()))
+    if note := sweeping.describe_unfinished(report):
+        show.note(note)
+    if stop and stop.is_set():
+        raise typer.Exit(INTERRUPTED)
     if report.errors:
         batches = texts.count(report.errors, "batch", "batches")
         show.error(f"{batches} could not be swept. The log above names them.")

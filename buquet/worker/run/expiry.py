@@ -50,6 +50,7 @@ class Expiry:
     _record: WorkerRecord
     """The worker's record as it was when the run started."""
     _start_deletes: Callable[[], None]
+    _start_catch_up: Callable[[float], None]
     _next_deadline_by_entry: dict[str, float] = field(factory=dict, init=False)
     """The next deadline in each batch that was just read, by the key of its entry."""
     _fleet: tuple[WorkerRecord, ...] = field(default=(), init=False)
@@ -64,7 +65,10 @@ class Expiry:
                 late, next_in = scheduler.finder.take_entries_to_expire(
                     self._next_deadline_by_entry
                 )
+                catch_up_until = scheduler.finder.catch_up_until()
             self._next_deadline_by_entry = {}
+            if catch_up_until is not None:
+                self._start_catch_up(catch_up_until)
             if not late:
                 dispatcher.expiry_timer.wait(min(max(next_in, 0.001), MAX_DEADLINE_WAIT_SECONDS))
                 continue

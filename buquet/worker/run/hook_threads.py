@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import threading
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
 from buquet.clock import Clock
@@ -33,6 +33,7 @@ class HookThreads:
         lock = threading.RLock()
         self._has_calls = threading.Condition(lock)
         self._changed = threading.Condition(lock)
+        self._emptied = threading.Condition(lock)
 
     def add(self, calls: Sequence[Call]) -> None:
         """Queue the calls for one task, which one thread makes in order."""
@@ -45,15 +46,24 @@ class HookThreads:
 
         Tasks must expire even then, since others may depend on them.
         """
-        with self._changed:
-            while self._is_limiting and self._is_full(tasks):
+        self._wait_while(lambda: self._is_full(tasks), self._changed, HUNG_HOOK_SECONDS)
+
+    def wait_until_empty(self, patience: float) -> None:
+        """Wait until no call is queued, or the hooks of all threads have hung for `patience`."""
+        self._wait_while(lambda: bool(self._tasks), self._emptied, patience)
+
+    def _wait_while(
+        self, must_wait: Callable[[], bool], condition: threading.Condition, patience: float
+    ) -> None:
+        with condition:
+            while self._is_limiting and must_wait():
                 are_all_busy = len(self._begun_at) == THREAD_COUNT
                 now = self._clock.monotonic()
                 last_begun_at = max(self._begun_at.values()) if are_all_busy else now
-                hung_at = last_begun_at + HUNG_HOOK_SECONDS
+                hung_at = last_begun_at + patience
                 if now >= hung_at:
                     return
-                self._changed.wait(hung_at - now)
+                condition.wait(hung_at - now)
 
     def _is_full(self, more: int) -> bool:
         waiting = self._expected_tasks + len(self._tasks)
@@ -89,6 +99,8 @@ class HookThreads:
                 self._has_calls.wait()
             self._begun_at[caller] = self._clock.monotonic()
             self._changed.notify_all()
+            if len(self._tasks) == 1:
+                self._emptied.notify_all()
             return self._tasks.popleft() if self._tasks else ()
 
     def release_writers(self) -> None:
@@ -96,6 +108,7 @@ class HookThreads:
         with self._changed:
             self._is_limiting = False
             self._changed.notify_all()
+            self._emptied.notify_all()
 
     def close(self) -> None:
         """Let the threads end once no call is left."""

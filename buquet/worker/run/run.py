@@ -20,7 +20,6 @@ from buquet.handlers.hooks import TaskHooks
 from buquet.ledger.compare_and_set import FALSE_CONFLICT
 from buquet.store.base import SqlStore
 from buquet.store.check import recheck_conditions
-from buquet.sweeper import Sweeper
 from buquet.worker.claim.claimed_batch import ClaimContext, ClaimedBatches
 from buquet.worker.claim.claims import Claims
 from buquet.worker.claim.shared_limits import SharedLimits
@@ -35,6 +34,7 @@ from buquet.worker.registration import Registration, first_record
 from buquet.worker.report import RunReport
 from buquet.worker.run import hook_threads
 from buquet.worker.run.burst import Burst
+from buquet.worker.run.catch_up import CatchUpThread, WorkerSweeper
 from buquet.worker.run.expiry import Expiry
 from buquet.worker.run.hook_threads import HookThreads
 from buquet.worker.run.poller import Poller
@@ -156,6 +156,14 @@ class Run:
         self.poller.before_wait = self.pool.report_lingering
         self._hook_threads = HookThreads(clock)
         self._stop_sweeps = clock.event()
+        self._catch_up = CatchUpThread(
+            queue=queue,
+            worker_id=record.id,
+            dispatcher=self.dispatcher,
+            threads=self.threads,
+            hook_threads=self._hook_threads,
+            stop=self._stop_sweeps,
+        )
         self._expiry = Expiry(
             ledger,
             self.dispatcher,
@@ -163,6 +171,7 @@ class Run:
             queue.reporter.has_expiry_hooks,
             record,
             self.claims.chores.start_deletes,
+            self._catch_up.start,
         )
         self.stopper = Stopper(
             queue=queue,
@@ -255,7 +264,7 @@ class Run:
         start(Group.GUARDS, partial(self.heartbeat.run, self.claims), "heartbeat")
         start(Group.GUARDS, partial(self.pool.watchdog.run, hooks.warn_of_hung_hooks), "watchdog")
         if interval:
-            sweeper = Sweeper(self._queue, threads=1, prune_after=self._settings.prune_after)
+            sweeper = WorkerSweeper(self._queue, self._catch_up, self._settings.prune_after)
             sweep = partial(sweeper.run, self._stop_sweeps, interval=interval)
             start(Group.SWEEPS, sweep, "sweeper")
             start(Group.SWEEPS, self._expiry.run, "expiry")

@@ -15,11 +15,12 @@ from heapq import nsmallest
 
 from attrs import define, field
 
-from buquet.core.keys import AFTER_ALL_KEYS
+from buquet.core.keys import AFTER_ALL_KEYS, Entry
 from buquet.ledger.reader import ListedEntry
 from buquet.store import Listed
 from buquet.worker.messages import PageRequest
 from buquet.worker.scheduler.congestion import Congestion
+from buquet.worker.scheduler.finding.overdue import Overdue
 from buquet.worker.scheduler.roster import Roster
 
 MAX_TRACKED_ENTRIES = 2000
@@ -76,6 +77,17 @@ class Deadlines:
     def remove(self, key: str) -> None:
         """Stop tracking the entry with this key."""
         self._entries.pop(key, None)
+
+    def remove_overdue(self, overdue: Overdue) -> None:
+        """Stop tracking the entries that are left to a catch-up."""
+        for key, tracked_entry in tuple(self._entries.items()):
+            if overdue.contains(tracked_entry.listed.entry):
+                del self._entries[key]
+
+    def entries_in_turn(self, now: float) -> list[Entry]:
+        """Return the late entries whose expiry is up to this worker."""
+        late_entries = (each for each in self._entries.values() if each.deadline <= now)
+        return [each.listed.entry for each in late_entries if self._read_at(each) <= now]
 
     def remove_unlisted(self, request: PageRequest, page: Sequence[Listed]) -> None:
         """Forget the entries that lie in the range of `page` but are missing from it."""

@@ -13,6 +13,7 @@ from buquet.store import Listed
 from buquet.worker.messages import PageRequest, PageResult, ScanKind
 from buquet.worker.scheduler.backlog.table import Table
 from buquet.worker.scheduler.finding.deadlines import Deadlines
+from buquet.worker.scheduler.finding.overdue import Overdue
 from buquet.worker.scheduler.finding.peeks import Peeks
 from buquet.worker.scheduler.finding.rings import Rings
 from buquet.worker.scheduler.finding.scans import Scans
@@ -31,6 +32,7 @@ class Finder:
     _peeks: Peeks
     _rings: Rings
     _deadlines: Deadlines
+    _overdue: Overdue
     _poll_max: float
     _sweeps: bool
     """Whether a thread outside the pool expires tasks on time."""
@@ -101,8 +103,31 @@ class Finder:
         """
         for key, deadline in next_deadlines.items():
             self._deadlines.set_next_deadline(key, deadline)
+        if self._overdue.detect(self._deadlines.entries_in_turn(self._load.now)):
+            self._remove_overdue()
         late_entries = self._deadlines.take_entries_to_expire(self._load.now)
         return late_entries, self._deadlines.next_expiry_at - self._load.now
+
+    def backlog_found(self) -> None:
+        """Record that a sweep has found an overdue backlog."""
+        self._overdue.leave_out(is_single=True)
+        self._remove_overdue()
+
+    def _remove_overdue(self) -> None:
+        self._deadlines.remove_overdue(self._overdue)
+        for key, row in tuple(self._table.rows.items()):
+            is_late = row.candidate.deadline <= self._load.now  # a read may have shown otherwise
+            if is_late and not row.is_being_read and self._overdue.contains(row.candidate.entry):
+                self._table.remove(key)
+
+    def catch_up_until(self) -> float | None:
+        """Return the last deadline that a catch-up has to cover; None if none is needed."""
+        return self._overdue.until
+
+    def caught_up(self, until: float) -> None:
+        """Record that a catch-up has finished, and plan to list the batches that remain."""
+        self._overdue.caught_up(until)
+        self._scans.ensure_look_back_by(self._load.now)
 
     def entry_dropped(self, key: str) -> None:
         """Forget an index entry that has become stale."""

@@ -25,6 +25,7 @@ from buquet.worker.messages import Candidate, PageRequest, ScanKind
 from buquet.worker.scheduler.backlog.lanes import WAITING, LaneKey
 from buquet.worker.scheduler.backlog.ready_queue import ReadyQueue
 from buquet.worker.scheduler.backlog.table import Table
+from buquet.worker.scheduler.finding.overdue import Overdue
 from buquet.worker.scheduler.roster import Roster
 
 POLL_OVERLAP_SECONDS = 5.0
@@ -74,6 +75,7 @@ class Scans:
     _table: Table
     _queue: ReadyQueue
     _roster: Roster
+    _overdue: Overdue
     _poll_max: float
     _is_remote: bool
     """Whether requests cost money, as on S3. If so, a batch that is not yet due enters the table
@@ -164,7 +166,7 @@ class Scans:
             scan.lanes = frozenset(lanes)
             scan.is_whole = False
         elif kind is ScanKind.POLL and self.has_long_backlog and not whole:
-            scan.since = keys.position_before(self._polled_until - POLL_OVERLAP_SECONDS)
+            scan.since = keys.position_before(self._short_poll_start(watermark))
             scan.is_whole = False
         elif kind is ScanKind.POLL:
             scan.limit = self.first_page_keys
@@ -174,6 +176,17 @@ class Scans:
         entries = (row.candidate.entry for row in table.rows.values())
         scan.unseen_keys |= {each.key for each in entries if each.position >= scan.since}
         scan.after = keys.next_list_after_key(keys.BEFORE_ALL_KEYS, scan.since, scan.until)
+
+    def _short_poll_start(self, watermark: float) -> float:
+        """Return the due time from which a poll lists entries during a long backlog.
+
+        The first scan reaches the newest tasks last, when they may have missed their deadlines. If
+        it is still among old entries, the first poll therefore covers the last few minutes.
+        """
+        reached_key = self._active[ScanKind.LOOK_BACK].after if self.is_in_first_scan else None
+        if reached_key and reached_key < keys.ready_minute_prefix(int(watermark) // 60):
+            return watermark
+        return self._polled_until - POLL_OVERLAP_SECONDS
 
     def ensure_look_back_by(self, moment: float) -> None:
         """Make the next scan of the whole index (look-back) happen no later than `moment`."""
@@ -243,9 +256,11 @@ class Scans:
         return entry
 
     def _parse(self, listed: Listed, now: float) -> Entry | None:
-        """Parse a listed key. Return None if it is invalid, or can wait for a later poll."""
+        """Parse a listed key. Return None if it is invalid, or can wait for a later scan."""
         entry = keys.parse_entry(listed.key)
-        if entry is None or entry.due <= now or _only_seems_delayed(entry, listed, now):
+        if entry is None or (entry.expires and self._overdue.contains(entry)):
+            return None
+        if entry.due <= now or _only_seems_delayed(entry, listed, now):
             return entry
         # If every worker kept a delayed entry, all would race for it at the moment it is due.
         is_for_others = self._is_remote and not self._roster.owns(entry)

@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from typing import Any
 
 from attrs import asdict
 from django.core.management.base import CommandError, CommandParser
 
+from buquet.cli.output import show
 from buquet.contrib.django.loading import load_site
 from buquet.contrib.django.management.base import QueueCommand, worker_for_sweep_hooks
 from buquet.contrib.django.outbox.backlog import Backlog
 from buquet.contrib.django.site import get_queue
+from buquet.process.exits import INTERRUPTED, exit_watchdog
+from buquet.process.stopping import stop_sweep_on_signal
 from buquet.sweeper.standalone import StandaloneSweeper
+from buquet.testing.sandbox import is_test_run
 
 
 class Command(QueueCommand):
@@ -34,9 +39,20 @@ class Command(QueueCommand):
         _kept = worker_for_sweep_hooks(options["backend"])
         queue = get_queue(options["backend"])
         Backlog(queue).relay(retry_now=True)
-        report = StandaloneSweeper(queue).sweep_once(full=options["full"])
+        if self._called_from_command_line and not is_test_run():
+            exit_watchdog.start()
+        shows_progress = self._called_from_command_line and options["verbosity"]
+        progress = show.progress(None) if shows_progress else nullcontext()
+        with stop_sweep_on_signal(queue.store.clock) as stop, progress as advance:
+            sweeper = StandaloneSweeper(queue, stop, on_progress=advance)
+            report = sweeper.sweep_once(full=options["full"], stop=stop)
         self.report(
             asdict(report, filter=lambda attribute, _: attribute.name not in ("backlog", "pruned"))
         )
+        note = sweeper.describe_unfinished(report)
+        if stop and stop.is_set():
+            raise CommandError(note, returncode=INTERRUPTED)
+        if note and options["verbosity"]:
+            self.stderr.write(note)
         if report.errors:
             raise CommandError("Some batches could not be swept. The log names them.")
