@@ -44,9 +44,7 @@ _MESSAGES: dict[type[StoreError], dict[int, str]] = {
         ),
     },
     StoreRefused: {sqlite3.SQLITE_TOOBIG: "can't hold an object of that size: {}."},
-    StoreError: {
-        sqlite3.SQLITE_CORRUPT: "is damaged: {}. Restore a backup, or repair it with `.recover`."
-    },
+    StoreError: {sqlite3.SQLITE_CORRUPT: "is damaged: {}. Stop using it, and restore a backup."},
 }
 
 _MISSING_FEATURES = {

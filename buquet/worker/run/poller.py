@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
+import threading
 from collections.abc import Callable
 from functools import partial
 
@@ -11,7 +12,7 @@ from attrs import define, field
 
 from buquet.core import keys
 from buquet.core.records import WorkerRecord
-from buquet.errors import BuquetError
+from buquet.errors import BuquetError, StoreUnavailable
 from buquet.events import metrics
 from buquet.ledger.doorbell import DoorbellReading
 from buquet.ledger.due_entries import select_due_entries
@@ -26,6 +27,10 @@ from buquet.worker.just_submitted import JustSubmitted
 from buquet.worker.messages import BACKGROUND_SCANS, PageRequest, PollPlan, ScanKind
 
 logger = logging.getLogger("buquet.worker.poller")  # users filter their logs by this name
+
+NEW_INCIDENT_SECONDS = 600
+"""How long scans must go without a lasting error before the next one is logged as an ERROR again.
+One successful scan proves nothing, since it may have skipped the damaged part of the index."""
 
 Spawn = Callable[[Callable[[], None]], None]
 """A function that runs a scan in the background."""
@@ -55,6 +60,8 @@ class Poller:
     _doorbell_reading: DoorbellReading | None = field(default=None, init=False)
     _read_doorbell_at: float = field(default=0.0, init=False)
     _rung_since: float = field(default=0.0, init=False)
+    _lasting_error_at: float = field(default=-math.inf, init=False)
+    _lasting_error_lock: threading.Lock = field(factory=threading.Lock, init=False)
     _types_needing_no_warning: set[str] = field(factory=set)
     """The task types that need no warning of a missing handler: those already warned of, and those
     that the worker was told to skip."""
@@ -130,8 +137,12 @@ class Poller:
         self._doorbell_reading = reading
         with self._dispatcher.scheduling() as scheduler:
             scheduler.finder.doorbell_read(reading, begun)
-        is_healthy = reading and reading.ring and ScanKind.POLL not in self.problems
-        if is_healthy and self._health_file:
+        if reading and reading.ring and ScanKind.POLL not in self.problems:
+            self._touch_health_file()
+
+    def _touch_health_file(self) -> None:
+        # Polls of the newest entries may succeed while damage hides all older tasks.
+        if self._health_file and not any(map(_is_lasting, list(self.problems.values()))):
             self._health_file.touch()
 
     def _ring_for_peers(self, since: float) -> None:
@@ -192,16 +203,27 @@ class Poller:
         try:
             self._list_pages(kind, request)
         except BuquetError as error:
-            logger.warning("A poll failed; trying again: %s", error)
+            self._log_failed_scan(error)
             metrics.count_store_error("poll")
             self.problems[kind] = error
         else:
             self.problems.pop(kind, None)
-            if self._health_file is not None:
-                self._health_file.touch()
+            self._touch_health_file()
         with self._dispatcher.scheduling() as scheduler:
             scheduler.scan_ended(kind, has_failed=kind in self.problems)
         self._dispatcher.timer.wake()
+
+    def _log_failed_scan(self, error: BuquetError) -> None:
+        is_new_incident = False
+        if _is_lasting(error):
+            now = self._ledger.store.clock.monotonic()
+            with self._lasting_error_lock:  # several scans may fail at the same time
+                is_new_incident = now - self._lasting_error_at > NEW_INCIDENT_SECONDS
+                self._lasting_error_at = now
+        if is_new_incident:
+            logger.error("A poll failed, and tasks may not run until you fix the cause: %s", error)
+        else:
+            logger.warning("A poll failed; trying again: %s", error)
 
     def _list_pages(self, kind: ScanKind, request: PageRequest | None) -> None:
         while request and not (self._dispatcher.is_closed or self._should_stop()):
@@ -234,3 +256,8 @@ class Poller:
             )
         with self._dispatcher.scheduling() as scheduler:
             scheduler.roster_read(self._record, live)
+
+
+def _is_lasting(error: BuquetError) -> bool:
+    """Return whether waiting won't fix an error, as with a damaged file or a revoked key."""
+    return not isinstance(error, StoreUnavailable)
