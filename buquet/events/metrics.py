@@ -26,6 +26,7 @@ from buquet.core.timing import run_time
 
 _Metric = TypeVar("_Metric", bound=MetricWrapperBase)
 _Activity = Literal["start", "heartbeat", "poll", "sweep"]
+_SweepResult = Literal["done", "skipped"]
 
 _TTL_BUCKETS = (1, 10, 60, 300, 900, 3600, 6 * 3600, 86400, 7 * 86400, 30 * 86400)
 _DURATION_BUCKETS = (0.01, 0.05, 0.1, 0.5, 1, 5, 10, 30, 60, 300, 900, 3600)
@@ -115,6 +116,11 @@ _STORE_ERRORS = _Counter(
     "buquet_store_errors",
     "Heartbeats, polls, sweeps and starts that the store failed.",
     ["activity"],
+)
+_SWEEPS = _Counter(
+    "buquet_sweeps",
+    "Sweeps that this process has done, or skipped because another process sweeps.",
+    ["result"],
 )
 _RUNNING = _Gauge(
     "buquet_tasks_running",
@@ -220,6 +226,8 @@ def initialize_counters(task_types: Iterable[str]) -> None:
     with _fork_guard.lock:
         for activity in get_args(_Activity):
             _STORE_ERRORS.labels(activity)
+        for result in get_args(_SweepResult):
+            _SWEEPS.labels(result)
         for task_type in task_types:
             for counter in _COUNTERS_BY_EVENT.values():
                 counter.labels(task_type)
@@ -240,12 +248,19 @@ def observe_sweep(
     ages = {name: (now - (each.oldest_due_at or now)).total_seconds() for name, each in found}
     _set_gauge(_OLDEST_READY_AGE, {name: max(age, 0) for name, age in ages.items()})
     _set_gauge(_LAPSED_WORKERS, Count(record.host for record in lapsed))
+    _count_sweep("done")
 
 
 def reset_sweep_gauges() -> None:
-    """Set this process's backlog and lost-worker gauges to 0, once another process sweeps."""
+    """Count a sweep that is left to another process, and set this process's sweep gauges to 0."""
     for gauge in (_READY, _STARTABLE, _NEAR_EXPIRATION, _OLDEST_READY_AGE, _LAPSED_WORKERS):
         _set_gauge(gauge, {})
+    _count_sweep("skipped")
+
+
+def _count_sweep(result: _SweepResult) -> None:
+    with _fork_guard.lock, suppress(OSError):  # PROMETHEUS_MULTIPROC_DIR is gone; commits log that
+        _SWEEPS.labels(result).inc()
 
 
 def _set_gauge(gauge: Gauge, found: Mapping[str, float]) -> None:

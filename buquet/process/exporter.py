@@ -12,7 +12,7 @@ import os
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 
-from attrs import frozen
+from attrs import define, frozen
 from prometheus_client import (
     REGISTRY,
     CollectorRegistry,
@@ -20,7 +20,7 @@ from prometheus_client import (
     start_http_server,
     values,
 )
-from prometheus_client.core import GaugeMetricFamily
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 
 from buquet.clock import SystemClock
 from buquet.errors import BuquetError
@@ -65,6 +65,25 @@ class _StartTime:
         return [GaugeMetricFamily("process_start_time_seconds", "When it started.", self._seconds)]
 
 
+@define(eq=False)
+class _Crashes:
+    """A supervisor's count of crashes. Like `_StartTime`, it must not write a metrics file."""
+
+    count: int = 0
+
+    def collect(self) -> list[CounterMetricFamily]:
+        text = "Worker processes that were killed, or exited with an error."
+        return [CounterMetricFamily("buquet_process_crashes", text, self.count)]
+
+
+_crashes = _Crashes()
+
+
+def count_crash() -> None:
+    """Count a supervised process that was killed, or has exited with an error."""
+    _crashes.count += 1
+
+
 @contextmanager
 def serving_summed_metrics(
     port: int | None, host: str
@@ -81,6 +100,7 @@ def serving_summed_metrics(
         registry = CollectorRegistry()
         multiprocess.MultiProcessCollector(registry, folder)
         registry.register(_StartTime(SystemClock().now().timestamp()))
+        registry.register(_crashes)
         serve(port, host, registry)
         yield lambda number: {
             MULTIPROCESS_DIR_ENV_VAR: folder,

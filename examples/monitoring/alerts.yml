@@ -39,6 +39,35 @@ groups:
             No task runs, and no schedule is planned. Start a worker, and read the log of the last
             one. `buquet workers` shows workers on machines that Prometheus does not know.
 
+      - alert: BuquetCrashLoop
+        # A supervisor keeps `up` at 1, even if none of its processes can start.
+        expr: increase(buquet_process_crashes_total[3m]) > 0
+        for: 7m
+        labels: {severity: critical}
+        annotations:
+          summary: "Worker processes on {{ $labels.instance }} keep crashing"
+          description: >-
+            The supervisor keeps replacing them, so tasks may not run, and the other alerts may be
+            silent. Its log has the error, such as a failing `on_startup` hook or a revoked key.
+
+      - alert: BuquetNoSweep
+        # Missing sweeps alone prove nothing, because cron may do the sweeping. So this requires
+        # that workers leave sweeps to another process, or that no worker gets past its startup,
+        # after which it would report its count of poll errors.
+        expr: >-
+          (sum(increase(buquet_sweeps_total{result="skipped"}[3m])) > 0
+          unless sum(increase(buquet_sweeps_total{result="done"}[5m])) > 0)
+          or (max(max_over_time(up{job="buquet"}[3m])) == 1
+          unless count(count_over_time(buquet_store_errors_total{activity="poll"}[5m])))
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: buquet responds, but no process reports the backlog
+          description: >-
+            Alerts and autoscalers can't see waiting tasks. Either Prometheus doesn't scrape the
+            process that sweeps, or no worker finishes starting. Compare `buquet workers` with
+            Prometheus's targets, and read the workers' logs.
+
       - alert: BuquetStoreFails
         # A worker that can't start exits, and the counter of the next one starts over.
         expr: >-
@@ -53,8 +82,10 @@ groups:
             Its heartbeats, polls or sweeps keep failing, so tasks may not run, and the other alerts
             may be silent. Its log has the error. Run `buquet doctor` on that machine.
 
+      # When the process that sweeps is replaced, its gauges disappear until the next sweep. Without
+      # max_over_time(), each restart would reset the alerts that use them.
       - alert: BuquetTasksWait
-        expr: max by (task_type) (buquet_oldest_ready_task_seconds) > 600
+        expr: max by (task_type) (max_over_time(buquet_oldest_ready_task_seconds[3m])) > 600
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -65,8 +96,8 @@ groups:
 
       - alert: BuquetDeadlinesNear
         expr: >-
-          max by (task_type) (buquet_tasks_near_expiration) > 0
-          and on (task_type) max by (task_type) (buquet_oldest_ready_task_seconds) > 120
+          max by (task_type) (max_over_time(buquet_tasks_near_expiration[3m])) > 0
+          and max by (task_type) (max_over_time(buquet_oldest_ready_task_seconds[3m])) > 120
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -97,7 +128,7 @@ groups:
             the traceback. Mend the cause, and run them again: `buquet replay --status failed`.
 
       - alert: BuquetWorkerLost
-        expr: max by (host) (buquet_workers_lapsed) > 0
+        expr: max by (host) (max_over_time(buquet_workers_lapsed[3m])) > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} workers on {{ $labels.host }} died or fell silent"

@@ -15,6 +15,7 @@ import yaml
 from prometheus_client import REGISTRY
 
 import buquet
+from buquet.process import exporter
 from tests.docs.reading import ROOT, blocks
 
 MONITORING = ROOT / "examples" / "monitoring"
@@ -35,7 +36,7 @@ def series() -> set[str]:
     assert buquet.__version__  # which has made them
     return {
         family.name + suffix
-        for family in REGISTRY.collect()
+        for family in [*REGISTRY.collect(), *exporter._crashes.collect()]
         if family.name.startswith("buquet_")
         for suffix in SUFFIXES[family.type]
     }
@@ -125,8 +126,44 @@ OLDEST, NEAR, STARTABLE, RUNNING = (
 OLD = {UP: "1x60", STARTED: "-86400x60"}
 NEW = {UP: "_x20 1x40", STARTED: "_x20 1170x40"}
 RESTARTED = {UP: "1x60", STARTED: "-86400x19 1170x40"}
+CRASHES = f"buquet_process_crashes_total{{{WORKER}}}"
+SWEPT = f'buquet_sweeps_total{{{WORKER},result="done"}}'
+SKIPPED = f'buquet_sweeps_total{{{WORKER},result="skipped"}}'
+PEER_SWEPT = SWEPT.replace('"a"', '"b"')
+LAPSED = 'buquet_workers_lapsed{host="h"}'
+SERVING = OLD | {ERRORS: "0x60", CRASHES: "0x60", SWEPT: "0x60", SKIPPED: "0x60"}
+
+
+def repeat(values: str) -> str:
+    return " ".join([values] * 20)
+
 
 CASES = {
+    "a crash loop from the start": ("CrashLoop", OLD | {CRASHES: "0+2x20"}, {7: 0, 8: 1, 20: 1}),
+    "a crash loop beside a healthy worker": (
+        "CrashLoop",
+        SERVING | {CRASHES: "0x10 2+2x10 22x20", PEER_SWEPT: "0+1x60"},
+        {17: 0, 18: 1, 25: 0},
+    ),
+    "a startup that hangs": ("NoSweep", OLD, {4: 0, 5: 1}),
+    "an unsupervised worker that responds only while it fails to start": (
+        "NoSweep", {UP: repeat("1 0 0")}, dict.fromkeys(range(5, 20), 1)
+    ),
+    "the worker that sweeps isn't scraped": (
+        "NoSweep", SERVING | {SKIPPED: "0+1x60", PEER_SWEPT: "0+1x10 stale"}, {15: 0, 20: 1}
+    ),
+    "a backlog across restarts": (
+        "TasksWait", {OLDEST: repeat("900 stale _")}, dict.fromkeys(range(5, 20), 1)
+    ),
+    "a backlog that clears": ("TasksWait", {OLDEST: "900x10 0x10"}, {10: 1, 14: 0}),
+    "deadlines across restarts": (
+        "DeadlinesNear",
+        {OLDEST: repeat("200 stale _"), NEAR: repeat("3 stale _")},
+        dict.fromkeys(range(1, 20), 1),
+    ),
+    "a lost worker across restarts": (
+        "WorkerLost", {LAPSED: repeat("1 stale _")}, dict.fromkeys(range(20), 1)
+    ),
     "an outage of seven minutes": (
         "StoreFails", OLD | {ERRORS: "0x20 3+3x6 21x30"}, {20: 0, 26: 1, 31: 0}
     ),
@@ -159,7 +196,7 @@ CASES = {
     "no worker": ("NoWorker", {UP: "1x5 0x20"}, {10: 0, 11: 1}),
     "a backlog": ("TasksWait", {OLDEST: "0+60x20"}, {15: 0, 16: 1}),
     "deadlines": ("DeadlinesNear", {OLDEST: "0+60x20", NEAR: "3x20"}, {3: 0, 4: 1}),
-    "a lost worker": ("WorkerLost", {'buquet_workers_lapsed{host="h"}': "0 1"}, {0: 0, 1: 1}),
+    "a lost worker": ("WorkerLost", {LAPSED: "0 1"}, {0: 0, 1: 1}),
 }  # fmt: skip
 
 
@@ -169,6 +206,30 @@ def test_an_alert_fires_when_it_should(tmp_path, alert, given, fires):
     query = f'count(ALERTS{{alertname="Buquet{alert}",alertstate="firing"}}) or vector(0)'
 
     promtool(tmp_path, {"series": given, "query": query, "by_minute": fires})
+
+
+QUIET_CASES = {
+    "regular sweeps": SERVING | {SWEPT: "0+1x60"},
+    "a peer sweeps": SERVING | {SKIPPED: "0+1x60", PEER_SWEPT: "0+1x60"},
+    "a takeover of sweeps": SERVING
+    | {SKIPPED: "0+1x12 12x48", SWEPT: "0x12 1+1x47", PEER_SWEPT: "0+1x10 stale"},
+    "cron sweeps, or supervised processes exit before their first sweep": SERVING,
+    "bursts from cron": {UP: repeat("1 0 0")}
+    | dict.fromkeys([ERRORS, SWEPT, SKIPPED], repeat("0 stale _")),
+    "processes that sweep once": SERVING | {SKIPPED: "0+1x60", PEER_SWEPT: repeat("0 1 stale")},
+    "a slow startup": OLD | {ERRORS: "_x4 0x56"},
+    "a task that kills four processes": SERVING | {CRASHES: "0x10 1 2 3 4x40"},
+    "a worker from before sweeps were counted": OLD | {ERRORS: "0x60"},
+    "one sweep finds an old task": SERVING | {OLDEST: "0x10 900 0x40"},
+}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("given", QUIET_CASES.values(), ids=QUIET_CASES)
+def test_no_false_alert(tmp_path, given):
+    query = 'count(count_over_time(ALERTS{alertstate="firing"}[1h])) or vector(0)'
+
+    promtool(tmp_path, {"series": given, "query": query, "by_minute": {45: 0}})
 
 
 def test_every_alert_has_a_case():

@@ -65,3 +65,15 @@ def test_paused_tasks_are_not_startable_and_limited_ones_count_as_one(fleet):
 
     assert {each: sample("tasks_startable", task_type=each) for each in types} == types
     assert {sample("tasks_ready", task_type=each) for each in types} == {5}
+
+
+def test_one_worker_counts_sweeps_as_done_and_the_others_as_skipped(fleet):
+    fleet.start(3)
+    fleet.run(10)
+    done = sample("sweeps_total", result="done")
+    skipped = sample("sweeps_total", result="skipped")
+
+    fleet.run(120)
+
+    assert sample("sweeps_total", result="done") == done + 2
+    assert sample("sweeps_total", result="skipped") == skipped + 4
