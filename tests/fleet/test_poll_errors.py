@@ -7,11 +7,13 @@ from attrs import evolve
 
 from buquet import StoreAccessDenied, StoreError, StoreMisconfigured, StoreUnavailable
 from buquet.core import keys
+from tests.fleet.fleet import new_fleet
 
 
-@pytest.fixture(autouse=True)
-def enable_logging(fleet):
+@pytest.fixture
+def fleet(fleet):
     logging.disable(logging.NOTSET)
+    return fleet
 
 
 def fail_listings(fleet, error_class, *, older_than_minutes=None):
@@ -92,3 +94,21 @@ def test_health_file_ages_until_a_damaged_index_is_repaired(fleet, tmp_path, min
     fleet.run(70)
 
     assert health_file.exists()
+
+
+def test_failed_sqlite_poll_does_not_trigger_the_next_poll():
+    failures = []
+
+    def fail_index_listing(request):
+        if request.operation == "list" and request.params["Key"] == keys.READY:
+            failures.append(request)
+            raise StoreError("The file is damaged.")
+
+    with new_fleet(profile="sqlite") as fleet:
+        fleet.bucket.fault = fail_index_listing
+        fleet.bucket.revision = lambda: len(failures)  # the real store reconnects after an error
+        fleet.start()
+
+        fleet.run(20)
+
+    assert 4 <= len(failures) <= 20

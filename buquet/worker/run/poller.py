@@ -135,6 +135,11 @@ class Poller:
         begun = self._ledger.now().timestamp()
         reading = doorbell.read() if self._reads_doorbell else doorbell.revision()
         self._doorbell_reading = reading
+        problem = self.problems.get(ScanKind.POLL)
+        if problem and _is_lasting(problem) and reading and reading.ring is None:
+            # After an error, the SQLite store reconnects, which changes its revision. Each failed
+            # poll would therefore trigger the next one.
+            return
         with self._dispatcher.scheduling() as scheduler:
             scheduler.finder.doorbell_read(reading, begun)
         if reading and reading.ring and ScanKind.POLL not in self.problems:
