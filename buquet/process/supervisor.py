@@ -374,7 +374,9 @@ class Supervisor:
         return code == exits.STORE_UNUSABLE and self.service.burst
 
     def _restart_later(self, slot: SupervisedProcess, code: int) -> None:
-        self.counters["died"] += 0 if code == DONE else 1
+        if code != DONE:
+            self.counters["died"] += 1
+            exporter.count_crash()
         level = logging.INFO if code == DONE else logging.WARNING
         if slot.has_successor:
             logger.log(level, "Process %d %s.", slot.number, describe_exit(code))

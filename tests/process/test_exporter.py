@@ -72,6 +72,7 @@ def test_a_scrape_has_the_sum_of_all_processes_also_of_one_that_was_replaced(
         tasks = queue.submit_many([("sleep", 0.3)] * 8, batch_size=1)
         more = queue.wait([task.id for task in tasks], timeout=60)
         in_the_end = scrape("tasks_completed_total", "sleep")
+        crashes = scrape("process_crashes_total")
         started_at = scrape("process_start_time_seconds")
         files = {path.name for path in Path(environment["TMPDIR"]).glob("buquet-*/counter_*")}
         worker.send_signal(signal.SIGTERM)
@@ -79,6 +80,7 @@ def test_a_scrape_has_the_sum_of_all_processes_also_of_one_that_was_replaced(
 
     assert 0 < started_at < done[0].ended_at.timestamp()
     assert len(pids) == 2
+    assert crashes == 1
     assert {task.output for task in more} - pids
     assert (before, after_death, in_the_end) == (8, 8, 16)
     assert files == {"counter_1.db", "counter_2.db"}
