@@ -109,6 +109,7 @@ simulate: $(READY) ## Run SEEDS=2000 simulated fleets; no promise may break
 	$(BIN)/python -m tests.simulation --seeds $(SEEDS) --keep tests/simulation/kept --forget
 	$(BIN)/python -m tests.simulation --seeds $(SEEDS) --keep tests/simulation/kept --journal
 	$(BIN)/python -m tests.simulation --seeds $(SEEDS) --keep tests/simulation/kept --tenants
+	$(BIN)/python -m tests.simulation --seeds $(SEEDS) --keep tests/simulation/kept --recovery
 
 .PHONY: seeds
 seeds: $(READY) ## Renew the seeds that find the planted faults

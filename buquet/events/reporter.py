@@ -28,6 +28,7 @@ _worker_log = logging.getLogger("buquet.worker.run")
 _queue_log = logging.getLogger("buquet.client.hooks")
 
 _END_EVENTS = frozenset({"completed", "failed", "expired", "cancelled"})
+_REPORTED_EVENTS = _END_EVENTS | {"recovered"}
 
 _NO_HOOKS = TaskHooks()
 
@@ -55,7 +56,7 @@ class Reporter:
         """Queue the log lines and hook calls for each task change in a commit."""
         errors = dict(commit.errors)
         for task, revision in commit.revisions:
-            if errors or revision.event in _END_EVENTS:
+            if errors or revision.event in _REPORTED_EVENTS:
                 # An outcome is its task's first change in a commit. A new claim may follow.
                 self._report(task, revision, errors.pop(task.id, None))
 
@@ -82,6 +83,8 @@ class Reporter:
         if error and error.is_failure:
             hooks = author.error + self._registry_hooks(task, author).error
             first += calls_of(hooks, error.task, error.exception)
+        if event == "recovered":
+            first += self._log_recovery(task, revision)
         if event == "retried":
             hooks = author.retry + self._registry_hooks(task, author).retry
             first += calls_of(hooks, _state_after_retry(task, revision, error))
@@ -162,6 +165,11 @@ class Reporter:
             partial(error.context.copy().run, line)
             for line in self._log(logger, level, task, "%s: %s", fate, text, exc_info=trace)
         ]
+
+    def _log_recovery(self, task: Task, revision: Revision) -> list[Call]:
+        attempt = f"attempt {task.attempt} of {task.max_retries + 1}"
+        fate = f"was interrupted on {attempt}, and {_describe_next_step(task, revision)}"
+        return self._log(_worker_log, logging.WARNING, task, "%s: %s", fate, task.last_error)
 
     def _log_end(self, task: Task, revision: Revision, error: AttemptError | None) -> list[Call]:
         event = revision.event

@@ -51,7 +51,7 @@ class WorkerRecords:
     for each. In an outage of the store all leases lapse, although their workers are alive."""
     _leases: dict[str, tuple[datetime, datetime]] = field(factory=dict)
     _lapsed: dict[str, WorkerRecord] = field(factory=dict)
-    """The records in which `leases` has found a lapsed lease, by worker id."""
+    """The records of the workers that `leases` or `end_lease` has found dead, by worker id."""
     _cache: dict[str, WorkerRecord | None] = field(factory=dict)
 
     # --- one worker
@@ -83,6 +83,19 @@ class WorkerRecords:
                 return result
             etag = result.current.etag if result.current else None
         raise StoreUnavailable(f"Other processes keep changing the record of worker {record.id!r}.")
+
+    def end_lease(self, worker_id: str) -> WorkerRecord | None:
+        """Mark a dead worker's lease as expired, and return its record if it has one.
+
+        Otherwise, its replacement would leave it a share of the polls and of the backlog.
+        """
+        record = self.read(worker_id)
+        if record is not None:
+            self._lapsed[worker_id] = record
+            self._cache.pop(worker_id, None)
+            if not record.is_lapsed_at(self._store.now()):
+                self.write(evolve(record, lease_expires_at=record.heartbeat_at), None)
+        return record
 
     def forget(self, worker_id: str) -> None:
         """Delete a worker's record."""

@@ -340,7 +340,7 @@ class Supervisor:
             )
             self._stop_with(exits.USAGE_ERROR)
         elif slot.announced_exit_code != code:
-            if self.service.burst:  # its tasks can be claimed once its lease has run out
+            if self.service.burst:  # its tasks may have to wait for its lease
                 self._exit_code = max(self._exit_code, BURST_LEFT_TASKS)
             self._restart_later(slot, code)
         elif code == RESTART_REQUESTED:

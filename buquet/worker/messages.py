@@ -32,7 +32,7 @@ class WaitReason(Enum):
     SHARED_CONCURRENCY = auto()
     LOCAL_LIMIT = auto()
     NOT_CLAIMING = auto()
-    """The worker is stopping, its lease is running out, or a task has to run alone."""
+    """The worker is stopping, its lease is running out, or a suspect has to run first."""
 
 
 LIMIT_REASONS = (WaitReason.LOCAL_LIMIT, WaitReason.SHARED_RATE, WaitReason.SHARED_CONCURRENCY)
@@ -55,6 +55,11 @@ def paused_until(kind: str, paused: Mapping[str, Pause], handlers: Mapping[str, 
     """Return when the last pause of a kind of tasks ends, in epoch seconds; 0 if there is none."""
     ends = (end_of(pause) for name, pause in paused.items() if is_paused(kind, [name], handlers))
     return max(ends, default=0.0)
+
+
+def recovered_among(tasks: Sequence[Task]) -> list[Task]:
+    """Return the tasks whose last change was a recovery from a dead worker."""
+    return [task for task in tasks if task.lost_count and task.history[-1].event == "recovered"]
 
 
 class MayStartVerdict(NamedTuple):
@@ -114,9 +119,12 @@ class Candidate(NamedTuple):
     """Whether the entry has been found stale before, and is still listed."""
     waits_for: WaitReason | None = None
     """Why the batch waits until `not_before`. It is set only if the batch's tasks have several
-    limit keys, and none of those has room."""
+    limit keys and none of those has room, or if they are suspects that wait for another."""
     tenant: str = ""
     """The digest of the tasks' tenant, once the candidate is in the table; empty without `fair`."""
+    is_recovered: bool = False
+    """Whether a task has just been recovered from a dead worker. It has waited for its turn once,
+    so the batch goes before the backlog."""
 
     @classmethod
     def listed(cls, entry: Entry, modified: datetime, polled_at: float = 0.0) -> Candidate:
@@ -147,6 +155,7 @@ class Candidate(NamedTuple):
             is_unread=False,
             is_own=True,
             is_fully_claimed=not pending,
+            is_recovered=bool(pending and recovered_among(pending)),
         )
 
 

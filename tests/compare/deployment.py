@@ -34,6 +34,7 @@ class Deployment:
         self.plan = plan
         self._arrivals = random.Random(f"arrivals {plan.seed}")
         self._workers = {}
+        self._machine = {} if plan.shares_machine else None
         self._hook_delays = {}
         self._ends_at = defaultdict(float)
         self._on_next_read = []
@@ -91,6 +92,7 @@ class Deployment:
         process, worker = self.fleet.add_worker(
             threads=self.plan.threads[number], types=("plain", "background")
         )
+        process.machine = self._machine
         worker.task("urgent", **FEATURES[self.plan.feature])(self.fleet.handle)
         worker.queue.on_expired(self._note_expiry)
         self._start_command(process, partial(worker.run, burst=self.plan.has_bursts))

@@ -41,6 +41,8 @@ class Plan(NamedTuple):
     ttl: float = 10
     delay: float = 0.3
     """How many seconds a slowdown adds to each request."""
+    shares_machine: bool = False
+    """Whether the workers run on one machine, where they notice each other's crashes."""
     seed: int = 0
     """The seed of the traffic."""
 
@@ -75,5 +77,6 @@ def draw(seed):
         plain_rate=choice([0, 0.3]),
         ttl=choice([10, 15, 30]),
         delay=choice([0.15, 0.3, 0.3, 0.6]),
+        shares_machine=choice([False, True]),
         seed=seed,
     )

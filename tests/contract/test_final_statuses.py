@@ -48,6 +48,7 @@ from buquet.errors import (
     StoreUnavailable,
     StoreUnclear,
 )
+from buquet.ledger.recovery import recover_dead_worker
 from buquet.testing import FakeClock
 from buquet.worker.execute import watchdog
 from tests.support.helpers import World, change_task, wait_until
@@ -161,6 +162,10 @@ class Scene:
             )
 
         self.queue.ledger.change(self.task.batch_id, claim)
+
+    def restart(self):
+        with self.queue.hooks.running_pending_on_exit():
+            recover_dead_worker(self.queue.ledger, "dead", [self.task.batch_id], [], by="new")
 
     def drain(self):
         self.worker.drain()
@@ -358,6 +363,7 @@ TABLE = [
         True,
         {
             "last submit lose later drain": "settle recover",
+            "last submit lose restart": "recover_from",
             "last submit lose later cron": "settle recover",
             "last submit lose later cancel": "settle recover",
             "last submit lose later unclear cron": "settle recover",
@@ -407,6 +413,8 @@ TABLE = [
             "ttl submit drain:throw | later cancel": "settle",
             "long_ttl submit drain:throw later | slow_claim drain": "expire_unstarted",
             "long_ttl submit drain:postpone later drain:throw | later sweep": "settle",
+            "ttl backoff submit lose restart": "recover_from",
+            "ttl submit lose later restart": "recover_from",
             "ttl submit lose later sweep": "settle recover",
             "ttl submit drain:later,sweep,throw": "settle recover",
             "long_ttl backoff submit lose later sweep": "settle recover",
@@ -483,6 +491,7 @@ TABLE = [
         True,
         {
             "submit drain:throw | cancel": "cancel",
+            "submit lose cancel restart": "recover_from",
             "submit lose cancel later sweep": "settle recover",
         },
     ),
@@ -652,7 +661,7 @@ def test_the_table_has_a_script_for_each_way_to_end():
 
     assert ways.keys() == tried.keys()
     assert not ways - tried
-    assert ways.total() == 32, "Add a script for the new way to end, and count it here."
+    assert ways.total() == 36, "Add a script for the new way to end, and count it here."
 
 
 def test_the_table_and_the_rules_of_the_manual_cover_each_end():

@@ -89,6 +89,7 @@ def _parser() -> argparse.ArgumentParser:
         ("forget", "plans in which most tasks have forget_input"),
         ("journal", "plans in which the journal's requests are slow, fail or are denied"),
         ("tenants", "plans whose workers take turns among tenants"),
+        ("recovery", "plans with overdue backlogs, and workers that die and are replaced"),
     ):
         parser.add_argument(
             f"--{family}", action="store_const", dest="family", const=family, help=text

@@ -45,6 +45,7 @@ CONSTANTS = {
     "long delete delay": ["worker.claim.chores.MAX_ENTRY_DELETE_DELAY_SECONDS"],
     "cancel notes": ["core.records.MAX_CANCEL_NOTES"],
     "late at once": ["worker.scheduler.finding.deadlines.MAX_LATE_BATCHES"],
+    "ordinary weight": ["core.overdue.MAX_ORDINARY_WEIGHT"],
 }
 """Where each is defined or imported. Plans use only the names, so they survive a move."""
 

@@ -139,7 +139,7 @@ class DependencyRules(Rules):
             decided = self._decided_at(task)
             if decided is None:
                 continue
-            if server.calm_since == START and now - decided > WOKEN_WITHIN:
+            if self._is_undisturbed() and now - decided > WOKEN_WITHIN:
                 raise Violation(f"wake: nothing went wrong, and nobody has woken {task.id}")
             if self._is_end_hidden(task, decided):
                 self._hidden_until[task.id] = min(now, decided + HIDDEN_FOR)
@@ -150,6 +150,14 @@ class DependencyRules(Rules):
             )
             if is_overdue and self._plan.actor(record.id).stops is None:
                 raise Violation(f"recheck: {task.id} still waits, {now - decided} too long")
+
+    def _is_undisturbed(self) -> bool:
+        """Return whether no request has failed, and no worker was killed and replaced.
+
+        A worker may be killed between storing a result and waking its dependents.
+        """
+        has_crash = any(each.is_dead and each.machine for each in self._server.processes.values())
+        return self._server.calm_since == START and not has_crash
 
     def _is_end_hidden(self, task: Task, decided: datetime) -> bool:
         """Return whether an entry that was left behind makes a completed dependency seem to wait.
@@ -194,7 +202,7 @@ class DependencyRules(Rules):
             len({*map(keys.batch_id_of_task, needs)}) <= dependencies.MIN_BATCHES_TO_SAVE_PROGRESS
         )
         for at, outcome in states if _is_strict(task) else ():
-            is_told = at > since and self._server.calm_since == START
+            is_told = at > since and self._is_undisturbed()
             if outcome in FAILURES and (is_small or is_told):
                 times.append(at)
         return max(min(times), since) if times else None

@@ -166,6 +166,8 @@ class Process:
     pauses: tuple[tuple[float, float], ...] = ()
     """When each pause began, and how many seconds it lasted."""
     skipped_hook_calls: int = 0
+    machine: dict | None = None
+    """The lock files of its machine, by worker id; None if it has no temporary directory."""
 
     def die(self) -> None:
         """Die: each of its threads ends where it waits."""

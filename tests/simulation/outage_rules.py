@@ -55,6 +55,8 @@ class OutageRules(Rules):
                 self._check_recovery(old, self._plan.actor(revision.by), revision.at)
 
     def _check_recovery(self, task: Task, actor: Actor, at: datetime) -> None:
+        if self._server.knows_of_death(actor.name, task.worker_id):
+            return
         # The closer only drains, and a drain extends no lease.
         if actor in self._plan.workers and self._has_just_lapsed(actor.name, at):
             beats = self._count_beats(actor.name, since=self._lapsed_at(task, at) - UNSURE)

@@ -124,7 +124,8 @@ class Actor:
     """Whether its sweeps prune."""
     acts: tuple[Act, ...] = ()
     is_old: bool = False
-    """Whether its new batches have format 2, and it keeps the progress of an input it replaces."""
+    """Whether its new batches have format 2, it keeps the progress of an input it replaces, and it
+    expires an overdue backlog without a catch-up."""
     roster: str = "true"
     """What it takes for the live workers: the `true` ones, `nobody`, or `ghosts` beside them."""
     lies: bool = False
@@ -152,6 +153,8 @@ class Actor:
     """Whether its handlers work in steps, which report progress and heed a stop."""
     is_command: bool = False
     """Whether it sweeps as `buquet sweeper` does, which waits for lapsed workers."""
+    machine: str = ""
+    """Workers on the same machine see each other's lock files. By default, it has none."""
 
     @property
     def leaves(self) -> float:

@@ -29,6 +29,7 @@ from tests.simulation import (
     journaling,
     progress_plans,
     prompt_plans,
+    recovery,
     resuming,
     stop_rules,
     tenants,
@@ -52,6 +53,7 @@ from tests.simulation.engine import (
     sleep_until,
 )
 from tests.simulation.limit_rules import LimitRules
+from tests.simulation.lock_files import SimLockFile
 from tests.simulation.network import LocalStore, SimStore
 from tests.simulation.outage_rules import OutageRules
 from tests.simulation.pause_rules import PauseRules
@@ -68,6 +70,7 @@ FAMILIES = {
     "forget": forgetting.make,
     "journal": journaling.make,
     "tenants": tenants.make,
+    "recovery": recovery.make,
 }
 
 THREADED = (
@@ -182,6 +185,8 @@ def simulated() -> Iterator[Engine]:
         stack.callback(logging.disable, logging.NOTSET)
         for path, stand_in in STAND_INS.items():
             stack.enter_context(mock.patch(f"buquet.{path}", stand_in))
+        # `make compare` also runs releases that have no lock files.
+        stack.enter_context(mock.patch("buquet.worker.run.run.LockFile", SimLockFile, create=True))
         stack.enter_context(engine.watched())
         yield engine
 
@@ -196,6 +201,7 @@ class _World:
     progress: ProgressRules = field(init=False)
     pauses: PauseRules = field(init=False)
     parts: list[Part] = field(factory=list)
+    machines: dict[str, dict] = field(factory=dict)
     trace: list[str] = field(factory=list)
 
     def __attrs_post_init__(self) -> None:
@@ -211,6 +217,7 @@ class _World:
             self.dependencies,
             OutageRules(self.server, self.plan),
             resuming.ResumeRules(self.server, self.plan),
+            recovery.RecoveryRules(self.server, self.plan),
         ]
         if self.plan.store != "sqlite":
             self.server.rules.append(journaling.JournalRules(self.server))
@@ -221,6 +228,10 @@ class _World:
         """Give each process the format, the roster and the hints that the plan has for it."""
         new_batch, live, taken = index.new_batch, WorkerRecords.live, table.Table.claim_hints
         replace = transitions.replace
+        # Imported here, since `make compare` also loads this module with earlier releases.
+        from buquet.core import overdue
+
+        is_backlog = overdue.is_backlog
 
         def actor() -> Actor:
             return next(part.plan for part in self.parts if part.process is current().process)
@@ -232,6 +243,9 @@ class _World:
         def as_its_version_does(task, facts, **terms):
             new = replace(task, facts, **terms)
             return resuming.with_unknown_progress(new, task) if actor().is_old else new
+
+        def if_it_catches_up(weight):
+            return is_backlog(weight) and not actor().is_old
 
         def as_it_believes(records, now, *, but):
             found = live(records, now, but=but)
@@ -247,6 +261,7 @@ class _World:
             mock.patch.object(index, "new_batch", in_its_format),
             mock.patch.object(transitions, "replace", as_its_version_does),
             mock.patch.object(WorkerRecords, "live", as_it_believes),
+            mock.patch.object(overdue, "is_backlog", if_it_catches_up),
             mock.patch.object(table.Table, "claim_hints", as_it_tells),
         ):
             yield
@@ -282,6 +297,9 @@ class _World:
 
     def _part(self, actor: Actor) -> Part:
         process = Process(self.engine, actor.name, actor.offset, actor.drift)
+        if actor.machine:
+            process.machine = self.machines.setdefault(actor.machine, {})
+        self.server.processes[actor.name] = process
         fates = {
             (fate.among, fate.call): fate for fate in self.plan.fates if fate.process == actor.name
         }

@@ -86,6 +86,17 @@ def test_tenants_lose_no_task_and_leave_no_thread_idle(seeds: range) -> None:
     assert seen.keys() >= {"limited starts", "expiries", "unblocks", "replayed"}
 
 
+@pytest.mark.parametrize("seeds", quarter_in_ci(range(120)), ids=str)
+def test_overdue_backlogs_are_marked_and_only_dead_workers_lose_tasks(seeds: range) -> None:
+    seen: Counter[str] = Counter()
+    for seed in seeds:
+        outcome = run_seed(seed, "recovery")
+        assert outcome.violation is None, f"python -m tests.simulation --recovery --first {seed}"
+        seen += outcome.counts
+
+    assert seen.keys() >= {"catch-up locks", "early recoveries"}
+
+
 @pytest.mark.parametrize("seeds", [range(6), *quarter_in_ci(range(6, 120))], ids=str)
 def test_tasks_start_when_they_can_and_by_priority(seeds: range) -> None:
     seen: Counter[str] = Counter()

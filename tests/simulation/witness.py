@@ -176,6 +176,7 @@ class Witness(MemoryStore):
     """When the last fault so far is over."""
     records: dict[str, WorkerRecord] = field(factory=dict)
     """The last record of each worker."""
+    processes: dict[str, Process] = field(factory=dict)
     kept: int = KEPT
     writes: int = 0
     rules: list[Rules] = field(factory=list)
@@ -279,6 +280,14 @@ class Witness(MemoryStore):
         signs = [sign.until for sign in self._signs[task.worker_id or ""] if sign.until]
         return max([task.lease_expires_at or task.updated_at, *signs[-1:]])
 
+    def knows_of_death(self, observer: str, worker_id: str) -> bool:
+        """Return whether a worker has died on the machine of another."""
+        worker = self.processes[worker_id]
+        is_nearby = (
+            worker.machine is not None and worker.machine is self.processes[observer].machine
+        )
+        return worker.is_dead and is_nearby
+
     def has_held_lease(self, worker_id: str, *, since: datetime) -> bool:
         """Return whether nobody can have seen a worker's lease lapsed from a time on."""
         signs = self._signs[worker_id]
@@ -302,7 +311,8 @@ class Witness(MemoryStore):
             record = decode_worker(body, key)
             self.records[record.id] = record
             self._signs[record.id].append(Sign(self.now(), record.lease_expires_at))
-            for rules in self.rules:
+            is_heartbeat = record.lease_expires_at > record.heartbeat_at
+            for rules in self.rules if is_heartbeat else ():
                 rules.see_heartbeat(record)
         elif key.startswith(keys.LIMITS):
             self._see_limit(key)
@@ -570,7 +580,9 @@ class Witness(MemoryStore):
             raise Violation(f"result: {new.id} has lost an attempt to a refusal that passed")
         if event == "completed" and new.output["attempt"] != was.attempt:
             raise Violation(f"G3: {new.id} was completed by attempt {new.output['attempt']}")
-        if event == "recovered" and not self._has_lapsed(was, revision.at):
+        if event == "recovered" and not (
+            self._has_lapsed(was, revision.at) or self.knows_of_death(revision.by, was.worker_id)
+        ):
             raise Violation(f"G3: {new.id} was taken from {was.worker_id}, which lives")
         if event == "claimed" and was.is_expired_at(revision.at):
             raise Violation(f"G5: {new.id} was claimed at its deadline or after")

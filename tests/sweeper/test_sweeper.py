@@ -825,3 +825,15 @@ def test_a_sweep_counts_the_dependents_that_expire_with_a_task():
 
     assert report.expired == 4
     assert {queue.get(each.id).status for each in chain} == {"expired"}
+
+
+def test_recovered_task_is_logged_as_a_warning(world, queue, caplog):
+    task = queue.submit("ok")
+    claim(queue, task, lease=30)
+    world.clock.advance(minutes=1)
+
+    Sweeper(queue).sweep_once()
+
+    [record] = [each for each in caplog.records if each.levelno >= logging.WARNING]
+    assert (record.levelno, record.task_id) == (logging.WARNING, task.id)
+    assert "attempt 1 of 4, and will be retried" in record.getMessage()

@@ -10,6 +10,8 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from datetime import datetime
+from itertools import filterfalse
+from operator import attrgetter
 
 from attrs import define, field
 
@@ -18,12 +20,14 @@ from buquet.core.model import Batch, Task, TaskStatus
 from buquet.handlers.limit import LimitKey
 from buquet.worker.dispatcher import Dispatcher
 from buquet.worker.handlers import HandlerRegistry
-from buquet.worker.jobs import Claim
-from buquet.worker.messages import Candidate, WaitReason
+from buquet.worker.jobs import Claim, is_suspect
+from buquet.worker.messages import Candidate, WaitReason, recovered_among
 from buquet.worker.scheduler import Scheduler
 
 MIXED_BATCH_REREAD_SECONDS = 1.0
 """How soon a batch with several limit keys is read again, while one of the keys is full."""
+
+_lost_count = attrgetter("lost_count")
 
 
 @define(eq=False)
@@ -49,6 +53,10 @@ class TaskChooser:
         """
         registry = self._registry
         tasks = [task for task in batch.active if task.is_available_at(now)]
+        if any(map(_lost_count, tasks)):
+            with self._dispatcher.scheduling() as scheduler:
+                if scheduler.suspect_wait():
+                    tasks = list(filterfalse(is_suspect, tasks))
         if tasks and batch.task_type.startswith(DJANGO_PREFIX):
             registry.find(tasks[0].kind)  # it may be an alias of a paused function
             with self._dispatcher.scheduling() as scheduler:
@@ -91,7 +99,12 @@ class TaskChooser:
         if not pending:
             return candidate
         due = [task for task in pending if task.is_available_at(now)]
-        needs_free_thread = bool(due) and all(map(scheduler.needs_free_thread, due))
+        if any(map(is_suspect, due)) and (wait := scheduler.suspect_wait()):
+            due = list(filterfalse(is_suspect, due))
+            if not due:
+                candidate = _waiting_for_suspect(candidate, pending, now.timestamp() + wait)
+        next_tasks = recovered_among(due) or due
+        needs_free_thread = bool(due) and all(map(scheduler.needs_free_thread, next_tasks))
         candidate = candidate._replace(kind=pending[0].kind, needs_free_thread=needs_free_thread)
         if not self._limit_key_by_task_version:
             return candidate
@@ -115,6 +128,13 @@ class TaskChooser:
         """Return the limit key of a task, if `claimable` has found one."""
         limit = self._limit_key_by_task_version.get((task.id, task.version))
         return limit.key if limit else ""
+
+
+def _waiting_for_suspect(candidate: Candidate, pending: Sequence[Task], until: float) -> Candidate:
+    """Postpone a batch whose due tasks are all suspects, which threads would otherwise spin on."""
+    others_due_at = [task.available_at.timestamp() for task in pending if not is_suspect(task)]
+    not_before = max(candidate.not_before, min(until, candidate.deadline, *others_due_at))
+    return candidate._replace(not_before=not_before, waits_for=WaitReason.NOT_CLAIMING)
 
 
 def _is_paused(scheduler: Scheduler, task: Task) -> bool:

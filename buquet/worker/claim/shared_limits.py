@@ -12,6 +12,7 @@ from buquet.errors import BuquetError
 from buquet.ledger.ledger import Ledger
 from buquet.ledger.limit_records import SavedLimit
 from buquet.worker.dispatcher import Dispatcher
+from buquet.worker.lock_files import LockFile
 from buquet.worker.messages import REREAD_PAUSE_SECONDS, LimitRequest, LimitWrite
 
 logger = logging.getLogger(__name__)
@@ -35,6 +36,10 @@ class SharedLimits:
 
     _ledger: Ledger
     _dispatcher: Dispatcher
+    _lock_file: LockFile
+    keys_with_slots: tuple[str, ...] = field(default=(), init=False)
+    """The limits in which the worker had or was taking slots, at its last write of a limit."""
+    _keys_being_asked: set[str] = field(factory=set, init=False)
     _cache: dict[str, _CachedLimit] = field(factory=dict, init=False)
     """The limits that were just found to have room, by key. Guarded by the scheduler's lock."""
 
@@ -47,6 +52,7 @@ class SharedLimits:
         with self._dispatcher.scheduling() as scheduler:
             if not scheduler.limit_requests.begin(request):
                 return False
+            self._keys_being_asked.add(request.key)
             now = self._ledger.store.clock.monotonic()
             self._cache = {key: each for key, each in self._cache.items() if now < each.fresh_until}
             cached = self._cache.pop(request.key, None)
@@ -70,6 +76,7 @@ class SharedLimits:
         finally:
             with self._dispatcher.scheduling() as scheduler:
                 scheduler.limit_requests.end(request, written, pause)
+                self._keys_being_asked.discard(request.key)
             self._dispatcher.timer.wake()
         return True
 
@@ -106,6 +113,8 @@ class SharedLimits:
                     fresh_until = ledger.store.clock.monotonic() + LIMIT_RECORD_CACHE_SECONDS
                     self._cache[key] = _CachedLimit(SavedLimit(record, saved.etag), fresh_until)
                 return True, None
+            self.keys_with_slots = (*scheduler.status().limits, *self._keys_being_asked)
+        self._lock_file.update()
         new = evolve(write.record, write=ledger.random_hex(12))
         if not ledger.limits.write(key, saved, new):
             return False, None

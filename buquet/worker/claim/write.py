@@ -151,6 +151,8 @@ def _commit(context: ClaimContext, writes: Sequence[Write]) -> None:
     writes = [write for write in writes if write.is_for_claiming or write.outcomes]
     if not writes:
         return
+    if writes[0].is_for_claiming:
+        context.lock_file.update()
     tries = MAX_WRITE_TRIES if writes[0].may_claim else MAX_TRIES_OUTSIDE_POOL
     for number in context.ledger.tries(tries):
         # The later tries only store results: a worker that keeps losing leaves the tasks to peers.

@@ -12,6 +12,7 @@ from itertools import count
 from attrs import define
 
 from buquet.client.queue import Queue
+from buquet.core.model import Task
 from buquet.errors import TooManyLostThreads
 from buquet.events.hooks import Call, HookCall
 from buquet.handlers.hooks import TaskHooks
@@ -26,7 +27,7 @@ from buquet.worker.execute.runner import Runner
 from buquet.worker.execute.tracebacks import exc_info
 from buquet.worker.execute.watchdog import TimedAttempt, TimedCall, Watchdog
 from buquet.worker.heartbeat import Heartbeat
-from buquet.worker.jobs import Claim, Outcome, must_run_alone, released
+from buquet.worker.jobs import Claim, Outcome, is_suspect, must_run_alone, released
 from buquet.worker.messages import Candidate, WaitReason
 from buquet.worker.run.threads import Group, Threads
 from buquet.worker.settings import Settings
@@ -186,6 +187,8 @@ class Pool:
             self._reach_max_tasks()
         claim.on_new_progress = self._heartbeat.wake
         claim.is_worker_stopping = self._is_stopping
+        if claim.task.lost_count:
+            self._announce_suspect(claim.task)
         is_one_too_many = max_tasks is not None and number > max_tasks
         outcome = released(claim) if is_one_too_many else self._runner.run(claim)
         if outcome is None:
@@ -196,6 +199,18 @@ class Pool:
         if self.is_at_max_tasks:  # the poll loop ends the run after its last claim
             self._dispatcher.timer.wake()
         return True
+
+    def _announce_suspect(self, task: Task) -> None:
+        if must_run_alone(task):
+            logger.warning(
+                "Task %s (%s) has been through %d crashes, so this worker starts no other task "
+                "until it finishes. If it causes the crashes, cancel it or use isolate=True.",
+                task.id,
+                task.name,
+                task.lost_count,
+            )
+        elif is_suspect(task):
+            self._dispatcher.timer.wake()  # the poll loop wakes the other threads after the hold
 
     def _reach_max_tasks(self) -> None:
         """Claim no more tasks. The run goes on until its claims have ended."""
@@ -220,7 +235,7 @@ class Pool:
         if outcome.claim.has_changed_pauses:
             self._ledger.control.note_own_pause_change()
         self._heartbeat.read_own_pauses()  # first, since the write of a result claims more tasks
-        if not must_run_alone(outcome.claim.task):
+        if not is_suspect(outcome.claim.task):
             self._dispatcher.end_attempt(outcome.claim)  # first: the write claims for this thread
             self._claims.finish(outcome)
             return

@@ -30,11 +30,13 @@ from buquet.worker.health import HealthFile
 from buquet.worker.heartbeat import Heartbeat
 from buquet.worker.jobs import Lease
 from buquet.worker.just_submitted import JustSubmitted
+from buquet.worker.lock_files import Holdings, LockFile
 from buquet.worker.registration import Registration, first_record
 from buquet.worker.report import RunReport
 from buquet.worker.run import hook_threads
 from buquet.worker.run.burst import Burst
 from buquet.worker.run.catch_up import CatchUpThread, WorkerSweeper
+from buquet.worker.run.crashes import recover_from_crashes
 from buquet.worker.run.expiry import Expiry
 from buquet.worker.run.hook_threads import HookThreads
 from buquet.worker.run.poller import Poller
@@ -107,14 +109,16 @@ class Run:
         poll_max = None if self._burst else settings.poll_max.total_seconds()
         record = evolve(first_record(self._queue, settings, full_registry), poll_max=poll_max)
         has_hooks = self._queue.reporter.has_expiry_hooks
-        self._context = ClaimContext(
+        lock_file = LockFile(ledger.store, settings.id, self._holdings)
+        self._context: ClaimContext = ClaimContext(
             worker_id=settings.id,
             ledger=ledger,
             dispatcher=self.dispatcher,
             registry=self._registry,
             lease=self.lease,
-            limits=SharedLimits(ledger, self.dispatcher),
+            limits=SharedLimits(ledger, self.dispatcher, lock_file),
             batches=ClaimedBatches(),
+            lock_file=lock_file,
             record=record,
             is_left_to_expiry_thread=lambda task_type: sweeps and has_hooks(task_type),
             on_write_error=self._recheck_store,
@@ -132,6 +136,9 @@ class Run:
             types_needing_no_warning=set(record.queue_by_type),
             health_file=HealthFile(settings.health_file) if settings.health_file else None,
         )
+
+    def _holdings(self) -> Holdings:
+        return Holdings(self._context.batches.ids(), self._context.limits.keys_with_slots)
 
     def _set_up_threads(self, hooks: TaskHooks) -> None:
         queue = self._queue
@@ -209,10 +216,15 @@ class Run:
                 self._ledger.store.add_time_index()
 
         burst = Burst(self._queue, self._context, self.poller, self.registration)
-        with self._children, self.registration.registered(first_beat, self.claims.observe):
+        with (
+            self._children,
+            self.registration.registered(first_beat, self.claims.observe),
+            self._context.lock_file.held(),
+        ):
             try:
                 self.is_stoppable = True
                 self._start_threads()
+                recover_from_crashes(self._context, stop)
                 if self.heartbeat.control.has_schedules:  # this worker may end before it sweeps
                     self._plan_schedules()
                 if self._burst and self._settings.prune_after:

@@ -76,7 +76,7 @@ class ExpiryReasons:
             has_waited = (
                 row.lane is LATE and limit and self._grants.is_closed(limit, self._load.now)
             )
-            if row.lane is WAITING or candidate.waits_for or has_waited:
+            if row.lane is WAITING or candidate.waits_for in LIMIT_REASONS or has_waited:
                 self._held_back_at[candidate.kind] = self._load.now
         if self._load.free_threads > 0:
             for head in self._queue.heads():

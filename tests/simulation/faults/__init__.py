@@ -7,10 +7,11 @@ from tests.simulation.faults import (
     progress,
     prompt,
     protocol,
+    recovery,
     resume,
     tenants,
 )
 
-MODULES = (protocol, features, progress, prompt, resume, forgetting, journaling, tenants)
+MODULES = (protocol, features, progress, prompt, resume, forgetting, journaling, tenants, recovery)
 CATALOGS = [module.catalog for module in MODULES]
 FAULTS = {fault.name: fault for each in CATALOGS for fault in each.faults}

@@ -26,6 +26,9 @@ NO_TENANT = ""
 NO_TTL = 0
 """The `ttl_class` of tasks without a deadline."""
 
+RECOVERED = -1
+"""The `ttl_class` of recovered tasks. In the lane of a long backlog, they would be truncated."""
+
 
 class LaneKey(NamedTuple):
     """Identifies a lane by what its candidates have in common.
@@ -149,6 +152,8 @@ class Lane:
 def ttl_class(candidate: Candidate) -> int:
     """Return a number that groups candidates whose times to live differ by under a fifth."""
     entry = candidate.entry
+    if candidate.is_recovered:
+        return RECOVERED
     if entry.expires is None:
         return NO_TTL
     return int(4 * math.log2(max(entry.expires - entry.due, 4)))

@@ -251,6 +251,9 @@ class ReadyQueue:
             age = age // 60 + chance
             deferral = 0 if tier == OVERTAKEN else deadline - now + DEADLINE_RISK_MARGIN_SECONDS
             deadline += chance * DEADLINE_RISK_MARGIN_SECONDS + deferral
+        if candidate.is_recovered:
+            tier = OVERTAKEN
+            age = 0
         item = HeapItem(-entry.priority, tier, age, entry.position, push_id, candidate)
         if candidate.deadline <= now:
             heappush(self._heaps_by_age.setdefault(LATE, []), item)

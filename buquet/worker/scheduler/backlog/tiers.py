@@ -9,8 +9,9 @@ from buquet.worker.messages import Candidate
 
 OVERTAKEN, OWN, OTHERS, CONTENDED = range(4)
 """The tiers of batches when the worker has peers, best first. Within a priority, the tier counts
-before age. OVERTAKEN: an old batch in a peer's share, which that peer has left behind. OWN: this
-worker's share. OTHERS: peers' shares. CONTENDED: a peer has recently claimed in the batch.
+before age. OVERTAKEN: an old batch in a peer's share, which that peer has left behind, or a batch
+that was recovered from a dead worker. OWN: this worker's share. OTHERS: peers' shares. CONTENDED: a
+peer has recently claimed in the batch.
 
 Without OVERTAKEN, the share of a stuck peer would wait until this worker's share is done. Without
 CONTENDED, more workers would write the same batch, and make each other's writes fail."""

@@ -15,8 +15,8 @@ from typing import NamedTuple
 from attrs import define
 
 from buquet.core.model import Task
-from buquet.worker.jobs import Claim, must_run_alone
-from buquet.worker.messages import Candidate, Reservation
+from buquet.worker.jobs import Claim, is_suspect
+from buquet.worker.messages import Candidate, Reservation, recovered_among
 from buquet.worker.scheduler.backlog.lanes import NO_TENANT
 from buquet.worker.scheduler.backlog.ready_queue import Choice, MayStart, ReadyQueue
 from buquet.worker.scheduler.backlog.round_robin import RoundRobin
@@ -136,9 +136,10 @@ class Reservations:
     def _choose_tasks(self, tasks: Sequence[Task], tenant: str) -> list[Task]:
         """Choose the most urgent due tasks of a batch, as many as the threads can take.
 
-        A task whose worker has died is claimed only for a free thread, and after two deaths only if
-        no other task starts beside it. So another crash affects few tasks.
+        A task whose worker has died goes first, but is claimed only for a free thread. After two
+        deaths, no other task starts together with it. So another crash affects few tasks.
         """
+        tasks = recovered_among(tasks) or tasks
         prefetchable_tasks: list[Task] = []
         unprefetchable_tasks: list[Task] = []
         is_slow = tenant and self._round_robin.is_slow(tenant, tasks[0].kind)
@@ -161,11 +162,11 @@ class Reservations:
         demand = free_threads + self._rules.prefetch_count(tasks[0].kind, batch_size)
         chosen_tasks = prefetchable_tasks[: max(demand, 0)]
         spare_threads = max(free_threads - len(chosen_tasks), 0)
-        ordinary_tasks = [task for task in unprefetchable_tasks if not must_run_alone(task)]
+        ordinary_tasks = [task for task in unprefetchable_tasks if not is_suspect(task)]
         chosen_tasks += ordinary_tasks[:spare_threads]
-        if chosen_tasks or self._load.has_tasks_to_start:
+        if chosen_tasks or self._load.has_tasks_to_start or self._rules.suspect_wait():
             return chosen_tasks
-        return [task for task in unprefetchable_tasks if must_run_alone(task)][:1]
+        return [task for task in unprefetchable_tasks if is_suspect(task)][:1]
 
     def _leave_threads_to_urgent(
         self, chosen_tasks: list[Task], limit: str, may_start: MayStart
@@ -201,8 +202,8 @@ class Reservations:
             self._queue.note_choice(selection.choice)
             self._quota.count_starts(count, selection.choice)
         self._rules.count_against_local_limit(kind, count)
-        if must_run_alone(tasks[0]):
-            self._rules.run_alone(tasks[0])
+        if is_suspect(tasks[0]):
+            self._rules.begin_suspect(tasks[0])
         starts = self._grants.take(limit, count, request.at) if limit else ()
         return Reservation(
             tasks,
@@ -253,7 +254,7 @@ class Reservations:
         return bool(reservation.limit) and has_lapsed
 
     def attempt_ended(self, claim: Claim, seconds: float, other_claims: Collection[Claim]) -> None:
-        """Record that an attempt is over or won't start. If it ran alone, others may start."""
+        """Record that an attempt is over or won't start. After a suspect, others may start."""
         self._rules.end_attempt(claim.task)
         self._quota.count_time(seconds, is_old=claim.is_old)
         has_tenants = claim.tenant or self._round_robin.heaps

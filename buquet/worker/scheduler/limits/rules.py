@@ -21,12 +21,12 @@ from buquet.handlers.handler import Handler
 from buquet.worker.jobs import MAX_RESULT_WRITE_DELAY_SECONDS, PREFETCHED_WORK_SECONDS, Claim
 from buquet.worker.messages import Candidate, MayStartVerdict, WaitReason, is_paused
 from buquet.worker.scheduler.limits.grants import Grants
+from buquet.worker.scheduler.limits.suspects import Suspects
 from buquet.worker.scheduler.limits.usage import LocalLimit, Usage
 from buquet.worker.scheduler.roster import Roster
 
 MAX_PREFETCH_PER_THREAD = 64
-"""The most tasks that a worker prefetches per thread. If it crashes, they all wait for its
-lease."""
+"""The most tasks that a worker prefetches per thread. If it crashes, they all lose an attempt."""
 
 DEADLINE_RISK_MARGIN_SECONDS = 10.0
 """A task is at risk of missing its deadline if the time left is less than this margin plus twice
@@ -66,7 +66,7 @@ class Rules:
         self._now = 0.0
         self._monotonic = 0.0
         self._may_claim = False
-        self._exclusive_task_id: str | None = None  # no other task may start beside this one
+        self._suspects = Suspects()
 
     def verdict(
         self,
@@ -113,8 +113,13 @@ class Rules:
                     WaitReason.LOCAL_LIMIT, self._now + local_limit.opens_in(self._monotonic)
                 )
             verdict = MayStartVerdict(room=min(room, verdict.room))
-        may_claim = self._may_claim and not self._exclusive_task_id
-        return verdict if may_claim else MayStartVerdict(WaitReason.NOT_CLAIMING)
+        if (hold_seconds := self._suspects.holds_others_until - self._monotonic) > 0:
+            return MayStartVerdict(WaitReason.NOT_CLAIMING, self._now + hold_seconds)
+        return verdict if self._may_claim else MayStartVerdict(WaitReason.NOT_CLAIMING)
+
+    def suspect_wait(self) -> float:
+        """Return how many seconds a suspect has to wait because of another; 0 if it may start."""
+        return self._suspects.seconds_to_wait(self._monotonic)
 
     def is_limited(self, kind: str) -> bool:
         """Return whether a kind has a shared limit, or a limit per process."""
@@ -245,14 +250,14 @@ class Rules:
         if local_limit:
             local_limit.take(count, self._monotonic)
 
-    def run_alone(self, task: Task) -> None:
-        """Let no other task start until `end_attempt` is called for this one."""
-        self._exclusive_task_id = task.id
+    def begin_suspect(self, task: Task) -> None:
+        """Hold other tasks back for a suspect, at most until `end_attempt` is called for it."""
+        self._suspects.begin(task, self._monotonic)
 
     def end_attempt(self, task: Task) -> None:
-        """Let other tasks start again, if `task` had to run alone."""
-        if self._exclusive_task_id == task.id:
-            self._exclusive_task_id = None
+        """Stop holding other tasks back, if `task` is the running suspect."""
+        if task.lost_count:  # saves most tasks a call
+            self._suspects.end(task, self._monotonic)
 
 
 def deadline_of(task: Task) -> float:

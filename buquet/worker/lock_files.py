@@ -1,0 +1,163 @@
+"""Lets a starting worker recognize the workers that have died on the same machine.
+
+A running worker holds an exclusive `flock` on a file, which the kernel releases when the process
+dies. So if you can lock another worker's file, that worker is dead. The file also lists the batches
+and limits that the worker was using, since its last heartbeat lacks the most recent ones.
+
+A wrong verdict would run a task twice at the same time, whereas a missed one only leaves the task
+to its lease. So after any error or doubt, this module silently does nothing.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import socket
+import stat
+import sys
+import tempfile
+import threading
+from collections.abc import Callable, Collection, Generator, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import BinaryIO, NamedTuple
+
+from buquet.store import Store
+from buquet.store.names import OMISSION, full_url_of
+
+if sys.platform != "win32":
+    import fcntl
+
+BOOT_ID_PATH = Path("/proc/sys/kernel/random/boot_id")
+
+MAX_CREATE_TRIES = 3
+
+
+class Holdings(NamedTuple):
+    """Where a worker may have claims or slots."""
+
+    batch_ids: Collection[str] = ()
+    limit_keys: Collection[str] = ()
+
+
+class LockFile:
+    """The lock file of one run. `holdings` returns the worker's current holdings."""
+
+    def __init__(self, store: Store, worker_id: str, holdings: Callable[[], Holdings]) -> None:
+        self._url = full_url_of(store)
+        self._prefix = hashlib.sha256(os.fsencode(self._url)).hexdigest()[:16] + "-"
+        self._worker_id = worker_id
+        self._holdings = holdings
+        self._folder = Path()
+        self._file: BinaryIO | None = None
+        self._header_size = 0
+        self._write_lock = threading.Lock()
+
+    @contextmanager
+    def held(self) -> Iterator[None]:
+        """Hold the lock during the block, if that is possible."""
+        is_shared_store = self._url != "memory:" and not self._url.endswith(OMISSION)
+        with ExitStack() as stack:
+            if is_shared_store and sys.platform != "win32":
+                with suppress(OSError):
+                    self._create(stack)
+            yield
+
+    def _create(self, stack: ExitStack) -> None:
+        self._folder = _folder_path()
+        path = self._folder / f"{self._prefix}{self._worker_id}.lock"
+        # Under its final name, a peer could find the file before it is locked.
+        draft = path.with_suffix(".new")
+        file = stack.enter_context(_open_new_file(draft))
+        try:
+            # Checked only now, because an empty folder could be removed and replaced.
+            if not _is_private(self._folder):
+                return
+            _lock(file)
+            # If the file system only pretends to lock, every worker would seem dead.
+            with draft.open("rb") as probe, suppress(BlockingIOError):
+                _lock(probe)
+                return
+            self._header_size = file.write(_header_of(file))
+            draft.rename(path)
+        finally:
+            draft.unlink(missing_ok=True)
+        self._file = file
+        stack.callback(self._remove, file, path, os.getpid())
+
+    def _remove(self, file: BinaryIO, path: Path, owner_pid: int) -> None:
+        if os.getpid() != owner_pid:  # a forked child shares the file with the live worker
+            return
+        with self._write_lock, suppress(OSError):
+            self._file = None
+            # A peer may have opened the file already, and this worker may run again under its id.
+            file.truncate(0)
+            path.unlink()
+            self._folder.rmdir()  # fails unless this was the last file
+
+    def update(self) -> None:
+        """Record the worker's holdings. Call this before writing a claim or taking a slot."""
+        with self._write_lock:
+            if self._file is not None:
+                line = json.dumps(self._holdings()).encode() + b"\n"
+                with suppress(OSError):
+                    os.pwrite(self._file.fileno(), line, self._header_size)
+
+    def dead_workers(self) -> Generator[tuple[str, Holdings]]:
+        """Yield the id and the holdings of each dead worker.
+
+        Its file stays locked meanwhile, so that other starting workers skip it. The file is deleted
+        when you ask for the next worker, so it remains if your recovery fails.
+        """
+        paths = []
+        if self._file is not None:
+            with suppress(OSError):
+                paths = list(self._folder.glob(f"{self._prefix}*.lock"))
+        for path in paths:
+            with suppress(OSError), path.open("rb") as file:
+                _lock(file)
+                if not os.fstat(file.fileno()).st_nlink:  # a peer has just dealt with it
+                    continue
+                if file.readline() == _header_of(file):
+                    yield path.stem.removeprefix(self._prefix), _parse_holdings(file.readline())
+                path.unlink()
+
+
+def _lock(file: BinaryIO) -> None:
+    fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+
+def _folder_path() -> Path:
+    # Not `gettempdir`, which falls back to the working directory.
+    parent = tempfile.tempdir or os.environ.get("TMPDIR") or "/tmp"  # noqa: S108 -- see `_create`
+    return Path(os.fsdecode(parent), f"buquet-{os.geteuid()}").absolute()
+
+
+def _open_new_file(path: Path) -> BinaryIO:
+    for _ in range(MAX_CREATE_TRIES):
+        with suppress(FileExistsError):
+            path.parent.mkdir(mode=0o700)
+        with suppress(FileNotFoundError):  # a stopping worker has just removed the empty folder
+            return path.open("xb", buffering=0)
+    raise FileNotFoundError(path)
+
+
+def _is_private(folder: Path) -> bool:
+    status = folder.lstat()
+    can_others_write = status.st_mode & (stat.S_IWGRP | stat.S_IWOTH)
+    return stat.S_ISDIR(status.st_mode) and status.st_uid == os.geteuid() and not can_others_write
+
+
+def _header_of(file: BinaryIO) -> bytes:
+    """Identify a file and the kernel. A copy, or a file from another machine, has no lock here."""
+    # macOS has no boot id in a file, but it has no containers that share a name either.
+    kernel = socket.gethostname() if sys.platform == "darwin" else BOOT_ID_PATH.read_text("ascii")
+    return f"{kernel.strip()} {os.fstat(file.fileno()).st_ino}\n".encode()
+
+
+def _parse_holdings(line: bytes) -> Holdings:
+    try:
+        return Holdings(*json.loads(line))
+    except (ValueError, TypeError):  # the worker claimed nothing, or died during a write
+        return Holdings()

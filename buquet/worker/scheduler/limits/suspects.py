@@ -1,0 +1,54 @@
+"""Keeps a suspect, which is a task that has been through two crashes, apart from other tasks.
+
+When a handler kills its process, every running task loses an attempt. Suspects therefore run one at
+a time, so that the culprit runs out of attempts first.
+
+A suspect may well be innocent and take an hour, so other tasks wait only for its first seconds.
+"""
+
+from __future__ import annotations
+
+import math
+
+from attrs import define, field
+
+from buquet.core.model import Task
+from buquet.worker.jobs import must_run_alone
+
+HOLD_SECONDS = 5.0
+"""For how long after a suspect's claim no other task is claimed."""
+
+MIN_RECHECK_SECONDS = 0.1
+
+
+@define(eq=False)
+class Suspects:
+    """The suspect that a worker is running, if any. Times are in monotonic seconds."""
+
+    holds_others_until: float = field(default=-math.inf, init=False)
+    _task_id: str | None = field(default=None, init=False)
+    _begun_at: float = field(default=0.0, init=False)
+    _next_allowed_at: float = field(default=-math.inf, init=False)
+
+    def seconds_to_wait(self, now: float) -> float:
+        """Return how long another suspect should wait before it is considered again; else 0."""
+        if self._task_id is None:
+            return max(self._next_allowed_at - now, 0)
+        # Each check costs a read, so checks get rarer as the running suspect goes on.
+        return min(max(now - self._begun_at, MIN_RECHECK_SECONDS), HOLD_SECONDS)
+
+    def begin(self, task: Task, now: float) -> None:
+        """Record that a suspect is being claimed."""
+        self._task_id = task.id
+        self._begun_at = now
+        self.holds_others_until = math.inf if must_run_alone(task) else now + HOLD_SECONDS
+
+    def end(self, task: Task, now: float) -> None:
+        """Record that an attempt is over or won't start, whether or not its task is the suspect."""
+        if task.id != self._task_id:
+            return
+        # Other tasks get as much time as they lost. Otherwise a row of suspects would starve them.
+        hold_ended_at = min(now, self.holds_others_until)
+        self._next_allowed_at = hold_ended_at + min(hold_ended_at - self._begun_at, HOLD_SECONDS)
+        self._task_id = None
+        self.holds_others_until = -math.inf

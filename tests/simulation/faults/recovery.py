@@ -1,0 +1,28 @@
+"""Planted faults in catching up on overdue tasks, and in recovering a dead worker's tasks early."""
+
+from datetime import timedelta
+
+from tests.simulation.faults.planting import Catalog, skip
+
+catalog = Catalog("recovery")
+add, wrap = catalog.add, catalog.wrap
+
+add(
+    "G2|G6",
+    "the catch-up lock outlives its holder",
+    "sweeper.catch_up.LOCK_LEASE",
+    timedelta(days=30),
+)
+add("crash", "a replacement frees no slots", "ledger.recovery._free_slots", skip)
+
+
+@wrap("crash", "only the heartbeat names a dead worker's tasks", "worker.run.run.Run._holdings")
+def _(holdings, run):
+    return holdings(run)._replace(batch_ids=())
+
+
+@wrap("G3", "a dead worker's peers lose their tasks too", "core.transitions.recover_from")
+def _(recover_from, batch, facts, _worker_id, last_report):
+    for task in batch.tasks:
+        batch = recover_from(batch, facts, task.worker_id, last_report)
+    return batch
