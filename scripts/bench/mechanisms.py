@@ -220,6 +220,11 @@ MECHANISMS = (
         workloads.deadlines_in_a_fleet,
         {"scheduler.roster.Roster.expiry_rank": returns(0)},
     ),
+    Mechanism(
+        "leaving out an overdue backlog",
+        workloads.deadlines_after_a_weekend,
+        {"scheduler.finding.overdue.Overdue.detect": returns(False)},
+    ),
     # --- overload
     Mechanism(
         "the claim margin",

@@ -21,6 +21,7 @@ from tests.fleet.fleet import MONTH, PRICES, Fleet
 from tests.fleet.limits import Limited, fill
 from tests.fleet.overload import App, bounded_fan_outs, share_started_after_spike
 from tests.fleet.tenants import Site, mails_beside_imports, threads_beside_a_hanging_tenant
+from tests.fleet.weekend import Monday
 
 SETTLING_SECONDS = 20
 """For how long new workers poll and read the roster more often."""
@@ -406,6 +407,17 @@ def deadlines_in_a_fleet(fleet: Fleet, settings: Settings) -> list[Result]:
     fleet.calls.clear()
     fleet.run(3 * POLL_MAX_SECONDS)
     return [Result("writes", "a task", fleet.calls["put"] / tasks)]
+
+
+def deadlines_after_a_weekend(fleet: Fleet, settings: Settings) -> list[Result]:
+    """A deadline passes just after a worker has started, behind 10,000 overdue tasks."""
+    with bounded_fan_outs():
+        monday = Monday(fleet, settings.sized(10_000))
+        task_id = fleet.submit(0, "unserved", ttl_seconds=1)
+        monday.worker(monday.hook)
+        while task_id not in monday.hook_delays:
+            fleet.run(1)
+    return [Result("delay of the expiry", "s", monday.hook_delays[task_id])]
 
 
 # --- shared limits

@@ -11,7 +11,7 @@ from buquet.core import keys
 from tests.fleet.fleet import new_fleet
 from tests.fleet.overload import bounded_fan_outs
 from tests.fleet.weekend import Monday, submit_overdue
-from tests.simulation.faults.planting import returns
+from tests.simulation.faults.planting import returns, skip, with_altered
 from tests.support.marks import heavy
 from tests.support.planted_faults import SCANS, caught
 
@@ -171,15 +171,18 @@ def test_worker_with_a_hook_takes_the_backlog_from_a_sweep_without_one():
         assert len(monday.hook_calls) > 0.85 * SMALL_BACKLOG
 
 
-def test_live_task_in_an_overdue_batch_does_not_wait_for_the_single_tasks():
+@pytest.mark.parametrize(("size", "seconds"), [(1, 8), (2, 100)])
+def test_live_task_in_an_overdue_batch_waits_only_for_a_backlog_of_batches(size, seconds):
     with after_weekend(count=0) as monday:
         fleet = monday.fleet
         late, live = fleet.queue.submit_many([("work", 0, {"ttl": 1}), ("work", 0)])
         assert late.batch_id == live.batch_id
-        submit_overdue(fleet, SMALL_BACKLOG)
+        submit_overdue(fleet, SMALL_BACKLOG, size=size)
+        monday.sweep(monday.hook)
+        fleet.run(3)
 
         monday.worker(monday.hook)
-        fleet.run(8)
+        fleet.run(seconds)
 
         assert fleet.queue.get(live.id).status is TaskStatus.COMPLETED
 
@@ -218,6 +221,13 @@ def test_new_worker_finds_recent_tasks_before_its_first_scan_reaches_them(count,
             "worker.scheduler.finding.overdue.Overdue.contains",
             returns(False),
             test_slow_hooks_of_the_backlog_make_way_for_new_expiries,
+        ),
+        caught(
+            "the batches that survive a catch-up are not listed again",
+            "worker.scheduler.finding.finder.Finder.caught_up",
+            with_altered("_scans.ensure_look_back_by", skip),
+            test_live_task_in_an_overdue_batch_waits_only_for_a_backlog_of_batches,
+            size=2,
         ),
         caught(
             "hooks give no priority",
