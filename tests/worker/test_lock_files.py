@@ -426,3 +426,21 @@ def test_worker_that_follows_no_crash_makes_no_extra_request(monkeypatch):
 
     assert beside_a_peer == without_early_recovery
     assert len(after_a_crash) > len(without_early_recovery)
+
+
+def test_worker_gets_its_file_although_the_last_peer_stops_meanwhile(folder, monkeypatch):
+    real_mkdir = os.mkdir
+    with ExitStack() as peer:
+        peer.enter_context(lock_file("peer").held())
+
+        def mkdir_and_stop_peer(*arguments):
+            with peer:
+                real_mkdir(*arguments)
+
+        monkeypatch.setattr(os, "mkdir", mkdir_and_stop_peer)
+
+        with lock_file("starter").held():
+            [path] = folder.iterdir()
+
+    assert path.name.endswith("starter.lock")
+    assert not folder.exists()
