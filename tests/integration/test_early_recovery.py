@@ -207,3 +207,17 @@ def test_idle_peer_runs_a_task_that_the_starting_worker_does_not_serve(queue, ma
     machine.start(f"{WORKER} --types plain")
 
     assert machine.await_starts(2)[-1] == Start(export.id, peer.pid)
+
+
+@pytest.mark.parametrize("on", [heavy("sqlite")])
+def test_recovered_task_goes_first_although_its_retry_delay_exceeds_poll_max(queue, machine):
+    command = f"{WORKER} --threads 1 --poll-max 0.2s"
+    lost = queue.submit("plain")
+    victim = machine.start(command)
+    machine.await_starts(1)
+
+    kill_with_children(victim)
+    queue.submit("plain")
+    machine.start(command)
+
+    assert machine.await_starts(2)[-1].task_id == lost.id

@@ -140,9 +140,10 @@ class Reads:
     def batch_seen(self, candidate: Candidate) -> None:
         """Update the table after a batch was read or written.
 
-        A batch that is not due within `poll_max` is left out, and a later poll finds it again.
+        A batch that is not due within `poll_max` is left out, and a later poll finds it again. A
+        recovered batch stays, because its key doesn't show that it goes first.
         """
-        if candidate.entry.due > self._load.now + self._poll_max:
+        if candidate.entry.due > self._load.now + self._poll_max and not candidate.is_recovered:
             self._scans.ensure_poll_before(candidate.entry.due)
             return
         old_row = self._table.rows.get(candidate.entry.key)
