@@ -105,14 +105,16 @@ def test_a_row_of_suspects_leaves_time_for_other_tasks(fleet):
 
 def test_task_runs_alone_with_a_warning_after_four_crashes(fleet):
     export_id = fleet.submit(60, max_retries=9)
-    Supervisor(fleet).kill_repeatedly(4)
 
     with mock.patch("buquet.worker.run.pool.logger") as logger:
+        Supervisor(fleet).kill_repeatedly(4)
         fleet.run(20)
     other_id = fleet.submit(0)
     fleet.run(70)
 
-    assert export_id in logger.warning.call_args.args
+    warnings = [call.args[0] % call.args[1:] for call in logger.warning.call_args_list]
+    assert ["starts no other task" in text for text in warnings] == [False, False, True]
+    assert all(export_id in text for text in warnings)
     assert fleet.queue.get(other_id).started_at >= fleet.queue.get(export_id).ended_at
 
 

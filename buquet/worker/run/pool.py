@@ -210,6 +210,13 @@ class Pool:
                 task.lost_count,
             )
         elif is_suspect(task):
+            logger.warning(
+                "Task %s (%s) has been through %d crashes, so it is a suspect. This worker starts "
+                "no other suspect until it finishes.",
+                task.id,
+                task.name,
+                task.lost_count,
+            )
             self._dispatcher.timer.wake()  # the poll loop wakes the other threads after the hold
 
     def _reach_max_tasks(self) -> None:
