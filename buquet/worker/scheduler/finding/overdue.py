@@ -16,6 +16,7 @@ from attrs import define, field
 
 from buquet.core import overdue
 from buquet.core.keys import Entry
+from buquet.worker.scheduler.congestion import Congestion
 from buquet.worker.scheduler.load import Load
 
 
@@ -24,6 +25,7 @@ class Overdue:
     """The range of deadlines that a worker leaves to a catch-up."""
 
     _load: Load
+    _congestion: Congestion
     _late_after: float
     """For how many seconds after its deadline a batch is left to the expiry threads."""
     _done_until: float = field(default=0.0, init=False)
@@ -54,8 +56,13 @@ class Overdue:
         return bool(backlogs)
 
     def leave_out(self, *, is_single: bool) -> None:
-        """Leave the single tasks, or the larger batches, that are overdue now to a catch-up."""
-        self._cutoffs[is_single] = self._load.now - self._late_after
+        """Leave the single tasks, or the larger batches, that are overdue now to a catch-up.
+
+        If the store is overloaded, they stay in the scheduler until it has recovered.
+        """
+        # While late batches are out of sight, nothing would slow the expiry threads down.
+        if not self._congestion.is_overloaded:
+            self._cutoffs[is_single] = self._load.now - self._late_after
 
     def caught_up(self, until: float) -> None:
         """Record that a catch-up has tried every batch with a deadline up to `until`."""

@@ -33,7 +33,9 @@ class Suspects:
     def seconds_to_wait(self, now: float) -> float:
         """Return how long another suspect should wait before it is considered again; else 0."""
         if self._task_id is None:
-            return max(self._next_allowed_at - now, 0)
+            rest = self._next_allowed_at - now
+            # A tiny wait would be lost when it is added to a timestamp, and threads would spin.
+            return max(rest, MIN_RECHECK_SECONDS) if rest > 0 else 0
         # Each check costs a read, so checks get rarer as the running suspect goes on.
         return min(max(now - self._begun_at, MIN_RECHECK_SECONDS), HOLD_SECONDS)
 
