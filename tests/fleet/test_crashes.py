@@ -1,5 +1,6 @@
 """A crash costs no other task its deadline, whether or not a task has caused it."""
 
+from functools import partial
 from unittest import mock
 
 import pytest
@@ -101,6 +102,21 @@ def test_a_row_of_suspects_leaves_time_for_other_tasks(fleet):
 
     assert [fleet.queue.get(each).lost_count for each in suspect_ids] == [2] * 8
     assert statuses(fleet, suspect_ids + stream_ids) == {TaskStatus.COMPLETED}
+
+
+def test_burst_waits_for_all_suspects(fleet):
+    suspect_ids = [fleet.submit(2) for _ in range(3)]
+    machine = {}
+
+    for crashes in range(3):
+        process, worker = fleet.add_worker()
+        process.machine = machine
+        fleet.engine.start(process, "main", partial(worker.run, burst=True))
+        fleet.run(1.9 if crashes < 2 else 30)
+        process.die()
+
+    assert [fleet.queue.get(each).lost_count for each in suspect_ids] == [2] * 3
+    assert statuses(fleet, suspect_ids) == {TaskStatus.COMPLETED}
 
 
 def test_task_runs_alone_with_a_warning_after_four_crashes(fleet):

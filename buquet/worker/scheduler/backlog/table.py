@@ -22,7 +22,7 @@ from zlib import crc32
 from attrs import define
 
 from buquet.core.keys import EntrySortKey, position_after, position_before
-from buquet.worker.messages import BurstStatus, Candidate
+from buquet.worker.messages import LIMIT_REASONS, BurstStatus, Candidate
 from buquet.worker.scheduler.backlog.lanes import (
     ALL_TENANTS,
     LATE,
@@ -276,7 +276,8 @@ class Table:
         )
 
     def _is_put_off(self, candidate: Candidate, now: float, waits_until: float) -> bool:
-        opens_at = candidate.not_before if candidate.waits_for else self._opens_at(candidate)
+        waits_for_limit = candidate.waits_for in LIMIT_REASONS
+        opens_at = candidate.not_before if waits_for_limit else self._opens_at(candidate)
         return waits_until < opens_at and now < candidate.deadline
 
     def _opens_at(self, batch_or_lane: Candidate | LaneKey) -> float:
