@@ -53,6 +53,12 @@ class Supervisor:
             self.kill()
 
 
+def run_until_starts(fleet, count):
+    while fleet.ran_on.total() < count:
+        assert fleet.engine.time < 60
+        fleet.run(1)
+
+
 def statuses(fleet, task_ids):
     return {fleet.queue.get(task_id).status for task_id in task_ids}
 
@@ -93,8 +99,7 @@ def test_a_row_of_suspects_leaves_time_for_other_tasks(fleet):
     suspect_ids = [fleet.submit(4) for _ in range(8)]
     supervisor = Supervisor(fleet)
     for crashes in (1, 2):
-        while fleet.ran_on.total() < 8 * crashes:
-            fleet.run(1)
+        run_until_starts(fleet, 8 * crashes)
         supervisor.kill()
 
     stream_ids = fleet.traffic(5, 60, ttl=15)
@@ -105,15 +110,17 @@ def test_a_row_of_suspects_leaves_time_for_other_tasks(fleet):
 
 
 def test_burst_waits_for_all_suspects(fleet):
-    suspect_ids = [fleet.submit(2) for _ in range(3)]
+    suspect_ids = [fleet.submit(6) for _ in range(3)]
     machine = {}
 
-    for crashes in range(3):
+    for attempt in (1, 2, 3):
         process, worker = fleet.add_worker()
         process.machine = machine
         fleet.engine.start(process, "main", partial(worker.run, burst=True))
-        fleet.run(1.9 if crashes < 2 else 30)
-        process.die()
+        if attempt < 3:
+            run_until_starts(fleet, 3 * attempt)
+            process.die()
+    fleet.run(60)
 
     assert [fleet.queue.get(each).lost_count for each in suspect_ids] == [2] * 3
     assert statuses(fleet, suspect_ids) == {TaskStatus.COMPLETED}
