@@ -11,7 +11,7 @@ from contextlib import suppress
 from functools import cache, partial
 from pathlib import Path
 from typing import Any
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 from django.conf import settings
 from django.core import mail
@@ -43,6 +43,9 @@ handler_by_task_type: dict[str, Handler] = {}
 
 site_registry_hooks = TaskHooks()
 """The hooks of the site's `tasks` registry. They also apply to `django.tasks` functions."""
+
+queues_with_unnamed_store: WeakSet[Queue] = WeakSet()
+"""The queues that are in the default file only because the site names no store."""
 
 redirect = sandbox.Redirect()
 
@@ -145,7 +148,10 @@ def _connect_once(options: Mapping[str, Any]) -> Queue:
     for known, queue in _queues_by_options:
         if known == options:
             return queue
-    queue = connect(**{**_default_store_options(options), **options})
+    default_store = _default_store_options(options)
+    queue = connect(**{**default_store, **options})
+    if default_store:
+        queues_with_unnamed_store.add(queue)
     _queues_by_options.append((dict(options), queue))
     return queue
 

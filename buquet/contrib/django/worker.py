@@ -24,7 +24,7 @@ from buquet.client.queue import Queue
 from buquet.client.registry import Registry
 from buquet.client.schedule_sync import OwnerAndSchedules
 from buquet.client.schedules import Periodic
-from buquet.contrib.django import queues
+from buquet.contrib.django import default_store, queues
 from buquet.contrib.django.connections import (
     ensuring_usable_connections,
     renewing_connections_without_autocommit,
@@ -135,6 +135,8 @@ class SiteWorker(Worker):
         if table.is_installed():
             threads += 1  # which relays the outbox
         warn_of_unfit_databases(threads)
+        if warning := default_store.warning_about(self.queue):
+            logger.warning("%s", warning)
         self._outbox_backlog = backlog = Backlog(self.queue, ends_at=ends_at)
         if burst:
             backlog.relay()

@@ -16,6 +16,7 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from buquet.client import hints
 from buquet.client.queue import Queue
+from buquet.contrib.django import default_store
 from buquet.contrib.django.loading import has_run_checks, load_site
 from buquet.contrib.django.outbox import table
 from buquet.contrib.django.outbox.backlog import Backlog
@@ -98,7 +99,9 @@ def _options_that_select_the_queue(options: Mapping[str, Any]) -> list[str]:
 def set_worker_environment(given: Mapping[str, Any]) -> None:
     """Set the environment variables from which worker processes build the site's worker."""
     os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, sys.path))
-    os.environ[SITE_URL_VARIABLE] = full_url_of(get_queue(given["backend"]).store)
+    queue = get_queue(given["backend"])
+    os.environ[SITE_URL_VARIABLE] = full_url_of(queue.store)
+    default_store.pass_to_worker_processes(queue)
     with suppress(ConfigurationError):  # without BASE_DIR, there is no default store
         default_url = full_url_of(open_queue({}).store)
         if default_url == full_url_of(get_queue().store):  # a handler may read the variable itself

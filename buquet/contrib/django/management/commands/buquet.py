@@ -7,6 +7,7 @@ from argparse import REMAINDER, ArgumentParser
 from collections.abc import Callable, Sequence
 from contextlib import redirect_stderr, redirect_stdout, suppress
 from functools import cache, partial
+from itertools import chain
 from typing import Any
 
 from django.core.exceptions import SuspiciousOperation
@@ -15,6 +16,7 @@ from django.core.management.base import CommandError, CommandParser
 from buquet.cli.app import app, main
 from buquet.cli.options import split_names
 from buquet.cli.session import Call, Site, within
+from buquet.contrib.django import default_store
 from buquet.contrib.django.loading import load_site
 from buquet.contrib.django.management import base
 from buquet.contrib.django.outbox.backlog import Backlog, doctor_checks
@@ -80,7 +82,7 @@ class Command(base.QueueCommand):
             hooks=lambda: base.worker_for_sweep_hooks(given["backend"]),
             relay=lambda: Backlog(queue).relay(retry_now=True),
             relaying=lambda: Backlog(queue).relaying(),
-            checks=doctor_checks,
+            checks=lambda: chain(default_store.doctor_checks(queue), doctor_checks()),
             # A file of tasks repeats their types, and a failed import is slow.
             stored_call=partial(_stored_call, given["backend"], cache(_find_django_task)),
         )
