@@ -179,7 +179,8 @@ class StoreClock:
     def observe(self, date: datetime | None, sent: float, received: float) -> None:
         """Update the estimate of the store's time from the `Date` header of one response.
 
-        If several responses have no date, the local time is used.
+        A date with a fraction of a second is taken to be precise to a millisecond. If several
+        responses have no date, the local time is used.
         """
         self.responses += 1
         if date is None:
@@ -191,7 +192,8 @@ class StoreClock:
                 )
             return
         shown = (date - EPOCH).total_seconds()
-        low, high = shown - received, shown + 1 - sent
+        resolution = 0.001 if date.microsecond else 1
+        low, high = shown - received, shown + resolution - sent
         with self._lock:
             self._detect_clock_jump()
             if self.jumped_at is not None and sent < self.jumped_at:

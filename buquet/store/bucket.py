@@ -32,6 +32,9 @@ CLOCK_PROBE_KEY = "locks/none"
 READ_TIMEOUT_SECONDS = 10
 """How long a request waits for its response, unless `give_up_after` leaves less."""
 
+MAX_OVERRUN_SECONDS = 0.5
+"""How far the last try of `try_timeouts` may run past `give_up_after`."""
+
 is_committing = ContextVar("buquet_is_committing", default=False)
 
 
@@ -111,7 +114,8 @@ class BucketStore(Store, Forkable):
         timer = self._start_retry_timer()
         while True:
             self.__on_request(request)
-            yield min(timer.timeout() or READ_TIMEOUT_SECONDS, READ_TIMEOUT_SECONDS)
+            longest = min(max(timer.seconds_left, MAX_OVERRUN_SECONDS), READ_TIMEOUT_SECONDS)
+            yield min(timer.timeout() or longest, longest)
             if not timer.wait():
                 return
 
@@ -121,11 +125,12 @@ class BucketStore(Store, Forkable):
         If your store never calls this, each machine uses its own clock.
 
         Args:
-            date: the server's time, with its zone, as in the header `Date`.
+            date: the server's time, with its zone, as in the header `Date`. Pass fractions of a
+                second if the server reports them.
             elapsed: how long the request has taken.
         """
         now = self.clock.monotonic()
-        self._store_clock.observe(date.replace(microsecond=0), now - in_seconds(elapsed), now)
+        self._store_clock.observe(date, now - in_seconds(elapsed), now)
 
     # --- the protocol
 
