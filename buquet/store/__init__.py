@@ -3,6 +3,7 @@
 from buquet.store.base import COMMIT_TIME_LIMIT, PAGE, Change, Conflict, Listed, Store, Stored, walk
 from buquet.store.bucket import BucketStore
 from buquet.store.check import check_deleting, check_store
+from buquet.store.heartbeats import is_heartbeat
 from buquet.store.location import open_store
 from buquet.store.memory import MemoryStore
 
@@ -18,6 +19,7 @@ __all__ = [
     "Stored",
     "check_deleting",
     "check_store",
+    "is_heartbeat",
     "open_store",
     "walk",
 ]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Mapping
 from functools import cache
+from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any, cast
 
 from buquet.errors import ConfigurationError
@@ -18,6 +19,9 @@ GROUP = "buquet.stores"
 
 BUILT_IN_SCHEMES = ("memory", "s3", "sqlite")
 
+BUNDLED_PLUGINS = dict.fromkeys(("postgres", "postgresql"), "buquet.contrib.postgres:PostgresStore")
+"""These aren't entry points, so that an installed plug-in for the same scheme takes precedence."""
+
 _SCHEME = re.compile(r"[\w+.-]+(?=:)")
 
 
@@ -29,14 +33,14 @@ def _entry_points() -> EntryPoints:
 
 
 def is_plugin_url(url: object) -> bool:
-    """Return whether a URL has a scheme that an installed package offers."""
+    """Return whether a URL has a scheme that a plug-in offers."""
     scheme = _SCHEME.match(url) if isinstance(url, str) else None
-    return bool(scheme and scheme[0] not in BUILT_IN_SCHEMES and scheme[0] in _entry_points().names)
+    return bool(scheme and scheme[0] not in BUILT_IN_SCHEMES and scheme[0] in known_schemes())
 
 
 def known_schemes() -> list[str]:
-    """Return the built-in schemes, and those of the installed plug-ins."""
-    return sorted({*BUILT_IN_SCHEMES, *_entry_points().names})
+    """Return the built-in schemes, and those of the plug-ins."""
+    return sorted({*BUILT_IN_SCHEMES, *BUNDLED_PLUGINS, *_entry_points().names})
 
 
 def open_plugin_store(url: str, options: Mapping[str, Any]) -> Store:
@@ -62,6 +66,8 @@ def open_plugin_store(url: str, options: Mapping[str, Any]) -> Store:
 
 
 def _load_opener(scheme: str) -> Callable[..., Store]:
+    if scheme not in _entry_points().names:
+        return cast(Callable[..., Store], resolve_name(BUNDLED_PLUGINS[scheme]))
     point, *rivals = _entry_points().select(name=scheme)
     if rivals:
         packages = sorted(each.dist.name if each.dist else each.value for each in (point, *rivals))

@@ -19,6 +19,7 @@ from buquet.core.records import Control, Ended, WorkerRecord
 from buquet.errors import BuquetError
 from buquet.events import metrics
 from buquet.ledger.ledger import Ledger
+from buquet.store.heartbeats import as_heartbeat
 from buquet.worker.claim.claims import Claims
 from buquet.worker.jobs import BEATS_PER_LEASE, Claim, Lease
 from buquet.worker.messages import SchedulerStatus
@@ -226,6 +227,7 @@ class Heartbeat:
         with taking_turns(self):
             self._read_control(logging.WARNING)
 
+    @as_heartbeat  # in any thread, since the heartbeat thread may be waiting for this read
     def _read_control(self, error_level: int) -> None:
         # Counted first, since the read may miss a change that is made meanwhile.
         own_pause_changes = self._ledger.control.own_pause_changes
@@ -259,6 +261,7 @@ class Heartbeat:
         self._is_stopped = True
         self._woken.set()
 
+    @as_heartbeat
     def run(self, claims: Claims) -> None:
         """Beat until `stop` is called. New progress causes extra writes, but no extra reads."""
         store = self._ledger.store

@@ -74,7 +74,7 @@ def sqlite_with_savepoints(sqlite):
 def postgres():
     driver = "psycopg2" if sqlalchemy.__version__.startswith("1.") else "psycopg"
     with running_postgres() as server:
-        engine = create_engine(f"postgresql+{driver}://postgres@/postgres?host={server._folder}")
+        engine = create_engine(f"postgresql+{driver}://postgres@127.0.0.1:{server.port}/postgres")
         Base.metadata.create_all(engine)
         yield engine
         engine.dispose()

@@ -103,7 +103,7 @@ def test_a_plugin_gets_its_url_and_options(install, monkeypatch):
 @pytest.mark.parametrize(
     ("targets", "text"),
     [
-        ([], "Known schemes: bare, memory, s3, sqlite."),
+        ([], "Known schemes: bare, memory, postgres, postgresql, s3, sqlite."),
         (["missing:Store"], "missing:Store, can't be imported: ModuleNotFoundError"),
         (["a:Store", "b:Store"], "The packages odd0 and odd1 each offer"),
         ([f"{HERE}:refuse"], "can't be opened. ValueError: bad URL"),

@@ -235,7 +235,7 @@ from django.conf import settings
 settings.configure(
     DATABASES={"default": {
         "ENGINE": "django_tenants.postgresql_backend", "CONN_MAX_AGE": None,
-        "NAME": "postgres", "USER": "postgres", "HOST": sys.argv[1],
+        "NAME": "postgres", "USER": "postgres", "HOST": "127.0.0.1", "PORT": sys.argv[1],
     }},
     INSTALLED_APPS=["django.contrib.contenttypes", "buquet.contrib.django"],
 )
@@ -269,7 +269,7 @@ look_and_switch()
 @pytest.mark.long
 def test_the_schema_that_an_attempt_or_a_hook_sets_ends_with_it(postgres, tmp_path):
     (tmp_path / "shop.py").write_text(TENANTS)
-    command = [sys.executable, "shop.py", connections.settings["postgres"]["HOST"]]
+    command = [sys.executable, "shop.py", str(postgres.port)]
     environment = os.environ | {"BUQUET_URL": f"sqlite:///{tmp_path}/queue.db"}
 
     printed = subprocess.check_output(command, cwd=tmp_path, env=environment, text=True, timeout=60)

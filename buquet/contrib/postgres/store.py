@@ -1,0 +1,155 @@
+"""`PostgresStore`: each object is a row, and each request is one statement."""
+
+from __future__ import annotations
+
+import re
+import secrets
+from collections.abc import Iterable, Sequence
+from datetime import UTC, datetime
+from typing import Any
+
+import psycopg
+
+from buquet import StoreError, StoreUnavailable, StoreUnclear
+from buquet.contrib.postgres.connection import Row
+from buquet.contrib.postgres.errors import RolledBack, to_store_error
+from buquet.contrib.postgres.pool import Pool, shared_pool
+from buquet.contrib.postgres.url import parse_url
+from buquet.store import PAGE, BucketStore, Conflict, Listed, Stored
+
+CREATE_TABLE = """CREATE TABLE {table} (
+    key text COLLATE "C" PRIMARY KEY,
+    body bytea NOT NULL,
+    etag text NOT NULL,
+    modified timestamptz NOT NULL
+) WITH (
+    autovacuum_vacuum_scale_factor = 0.01,
+    autovacuum_vacuum_threshold = 1000,
+    toast.autovacuum_vacuum_scale_factor = 0.01,
+    vacuum_truncate = false
+)"""
+"""Polls step over the deleted entries until a vacuum removes them. By default, that would wait for
+a fifth of all rows to change. Truncating would lock the whole table."""
+
+GET = "SELECT body, etag FROM {table} WHERE key = $1 AND etag <> $2"
+# With COLLATE, the order is right even if someone has created the table without it.
+LIST = """SELECT key, extract(epoch FROM modified)::text FROM {table}
+    WHERE key LIKE $1 AND key COLLATE "C" > $2 ORDER BY key COLLATE "C" LIMIT $3::text::int"""
+INSERT = "INSERT INTO {table} (key, body, etag, modified) VALUES ($1, $2, $3, now())"
+CHANGES = "SET body = $2, etag = $3, modified = now()"
+CREATE = f"{INSERT} ON CONFLICT (key) DO NOTHING RETURNING etag"
+UPSERT = f"{INSERT} ON CONFLICT (key) DO UPDATE {CHANGES} RETURNING etag"
+UPDATE = f"UPDATE {{table}} {CHANGES} WHERE key = $1 AND etag = $4 RETURNING etag"
+DELETE_IF = "DELETE FROM {table} WHERE key = $1 AND etag = $2 RETURNING etag"
+
+NO_SUCH_TABLE = "42P01"
+TABLE_EXISTS = ("42P07", "42710", "23505")
+"""The errors for a process that loses the race to create the table."""
+
+
+class PostgresStore(BucketStore):
+    """A store that keeps its objects in one PostgreSQL table, which the first write creates.
+
+    Args:
+        url: a `postgres://` or `postgresql://` URL. Its parameters `table` and `max_connections`
+            are for buquet, and all others for libpq.
+        options: `give_up_after`, `clock` and `on_request`, as for `buquet.store.BucketStore`.
+    """
+
+    def __init__(self, url: str, **options: Any) -> None:
+        self._target = parse_url(url)
+        self._quoted_table = ".".join(f'"{name}"' for name in self._target.table.split("."))
+        super().__init__(**options)
+
+    def create_client(self) -> Pool:
+        """Return this process's connection pool."""
+        return shared_pool(self._target.libpq_parameters, self._target.max_connections)
+
+    def get(self, key: str, *, unless: str | None = None) -> Stored | None:
+        """Return an object, or None if it doesn't exist or its etag equals `unless`."""
+        rows = self._request_if_table_exists("get", GET, key, unless or "")
+        return Stored(rows[0][0], rows[0][1].decode()) if rows else None
+
+    def put(
+        self, key: str, body: bytes, *, if_match: str | None = None, if_absent: bool = False
+    ) -> str | Conflict:
+        """Write an object, on a condition if one is given, and return its new etag."""
+        etag = secrets.token_hex(12)
+        query = CREATE if if_absent else UPSERT
+        values: list[str | bytes] = [key, body, etag]
+        if if_match:
+            query = UPDATE
+            values.append(if_match)
+        try:
+            rows = self._request("put", query, values)
+        except StoreError as error:
+            if error.code != NO_SUCH_TABLE:
+                raise
+            self._create_table()
+            rows = self._request("put", query, values)
+        return etag if rows else Conflict()
+
+    def list(self, prefix: str, *, after: str = "", limit: int = PAGE) -> list[Listed]:
+        """Return the keys that start with `prefix` and sort after `after`, in order."""
+        pattern = re.sub(r"([\\%_])", r"\\\1", prefix) + "%"
+        rows = self._request_if_table_exists("list", LIST, pattern, after, str(min(limit, PAGE)))
+        return [Listed(key.decode(), datetime.fromtimestamp(float(at), UTC)) for key, at in rows]
+
+    def delete(self, keys: Iterable[str]) -> None:
+        """Delete objects in bulk, and ignore missing keys."""
+        keys = tuple(keys)
+        for start in range(0, len(keys), PAGE):
+            page = keys[start : start + PAGE]
+            placeholders = ", ".join(f"${number + 1}" for number in range(len(page)))
+            query = f"DELETE FROM {{table}} WHERE key IN ({placeholders})"  # noqa: S608
+            self._request_if_table_exists("delete", query, *page)
+
+    def delete_if(self, key: str, etag: str) -> bool:
+        """Delete an object if it has this etag, and return whether it was deleted."""
+        return bool(self._request_if_table_exists("delete", DELETE_IF, key, etag))
+
+    def _create_table(self) -> None:
+        try:
+            self._request("put", CREATE_TABLE, ())
+        except StoreError as error:
+            if error.code not in TABLE_EXISTS:
+                raise
+
+    def _request_if_table_exists(self, request: str, query: str, *values: str) -> Sequence[Row]:
+        try:
+            return self._request(request, query, values)
+        except StoreError as error:
+            if error.code != NO_SUCH_TABLE:
+                raise
+            return []
+
+    def _request(self, request: str, query: str, values: Sequence[str | bytes]) -> Sequence[Row]:
+        """Run a statement, and retry it where that is safe."""
+        statement = query.format(table=self._quoted_table)
+        encoded = [each.encode() if isinstance(each, str) else each for each in values]
+        pool: Pool = self.client
+        is_unclear = False
+        problems = []
+        for timeout in self.try_timeouts(request):
+            started_at = self.clock.monotonic()
+            is_sent = False
+            try:
+                # Leave time for the statement, or a busy pool would make every write time out.
+                with pool.connection(timeout / 3, started_at) as connection:
+                    is_sent = True
+                    sent_at = self.clock.monotonic()
+                    seconds_left = max(timeout - (sent_at - started_at), timeout / 3)
+                    server_time, rows = connection.run(statement, encoded, seconds_left)
+            except (RolledBack, psycopg.Error, OSError) as error:
+                problems.append(to_store_error(error, self._target.table))
+            else:
+                elapsed = self.clock.monotonic() - sent_at
+                self.note_server_time(datetime.fromtimestamp(server_time, UTC), elapsed)
+                return rows
+            is_unclear |= request == "put" and is_sent and not problems[-1].code
+            # If it took effect, a conditional write would conflict with itself.
+            if (is_unclear and query != UPSERT) or not isinstance(problems[-1], StoreUnavailable):
+                break
+        if is_unclear:
+            raise StoreUnclear(f"A write may or may not have taken effect. {problems[-1]}")
+        raise problems[-1]
