@@ -25,7 +25,11 @@ def arguments() -> argparse.Namespace:
         prog="python scripts/bench", description="Measures buquet against its peers."
     )
     parser.add_argument(
-        "groups", metavar="GROUP", nargs="*", help=f"{', '.join(WORKLOADS)}; else all"
+        "groups",
+        metavar="GROUP",
+        nargs="*",
+        help=f"{', '.join(GROUPS)}; else all. Or a part of a group: scale.overdue, or "
+        "django.TRIAL[.STORE[.QUEUE]] as in django.speed.postgres and django.kill.sqlite.huey",
     )
     parser.add_argument("--json", action="store_true", help="print JSON and nothing else")
     usual = Settings()

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator
 
 from scripts.bench import (
     commit,
+    django,
     fleet,
     isolation,
     limits,
@@ -32,6 +33,7 @@ GROUPS: dict[str, Measure] = {
     "prompt": prompt.measure,
     "sqlite": sqlite.measure,
     "site": site.measure,
+    "django": django.measure,
     "urgent": urgent.measure,
     "overload": overload.measure,
     "s3": s3.measure,
@@ -43,7 +45,7 @@ GROUPS: dict[str, Measure] = {
     "workflows": workflows.measure,
     "mechanisms": mechanisms.measure,
 }
-WORKLOADS: dict[str, Measure] = GROUPS | {"scale.overdue": overdue.measure}
-"""All that can be run by name: the groups, and a part of one."""
+WORKLOADS: dict[str, Measure] = GROUPS | {"scale.overdue": overdue.measure} | django.parts()
+"""All that can be run by name: the groups, and parts of some."""
 
 ON_SEAWEEDFS = {"fleet", "prompt", "overload", "s3", "commit", "limits"}

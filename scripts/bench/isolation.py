@@ -8,14 +8,15 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator
+from pathlib import Path
 
 from attrs import evolve
 
 from scripts.bench import redis_server
 from scripts.bench.figures import Beside, Figure, at_most, ratios
-from scripts.bench.race import Contestant, Times, race
+from scripts.bench.race import Contestant, Times, install, race
 from scripts.bench.settings import Settings
-from scripts.bench.sqlite import DRAIN, Outcome, on_redis, ourselves
+from scripts.bench.sqlite import DRAIN, Outcome, ourselves
 
 TASKS = 2000
 
@@ -28,8 +29,8 @@ def measure(settings: Settings) -> Iterator[Figure]:
     tasks = settings.sized(TASKS)
     threaded = _variant(ourselves()[0], "in a thread", "--worker-threads=1")
     isolated = _variant(threaded, "isolated", "--isolate")
-    with redis_server.server(redis_server.QUICK) as socket:
-        simple = _variant(on_redis("rq", socket, is_durable=False), "SimpleWorker")
+    with redis_server.server() as socket:
+        simple = _simple_rq(socket)
         forking = _variant(simple, "forking", "--fork")
         times = race([threaded, isolated, simple, forking], tasks, settings)
     added = _overhead(isolated, threaded, times), _overhead(forking, simple, times)
@@ -37,6 +38,19 @@ def measure(settings: Settings) -> Iterator[Figure]:
     yield Figure(what=what, unit="x", runs=ratios(*added), aim=at_most(0.2), beside=added)
     others = [forking, threaded, simple]
     yield Outcome(tasks, times).compare("isolated drain / rq", DRAIN, isolated, others)
+
+
+def _simple_rq(socket: Path) -> Contestant:
+    python, version = install("rq", "redis", "packaging")
+    return Contestant(
+        who="rq",
+        how="SimpleWorker",
+        program="run_rq.py",
+        python=python,
+        version=f"{version} on Redis {redis_server.version()}",
+        arguments=(f"--socket={socket}",),
+        note="loses tasks with the server",
+    )
 
 
 def _variant(contestant: Contestant, how: str, *arguments: str) -> Contestant:

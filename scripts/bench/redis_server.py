@@ -12,12 +12,6 @@ from pathlib import Path
 
 from scripts.bench.settings import folder
 
-DURABLE = ("--appendonly", "yes", "--appendfsync", "always")
-"""Every write is on disk before it is answered, as on SQLite."""
-
-QUICK = ("--appendonly", "no")
-"""Nothing is written to disk: what it holds is lost with the server."""
-
 PATIENCE_SECONDS = 10
 TICK = 0.02
 
@@ -32,13 +26,15 @@ def version() -> str | None:
 
 
 @contextmanager
-def server(settings: tuple[str, ...]) -> Iterator[Path]:
-    """Run a server that can be reached by a socket in the file system alone; give that socket."""
+def server() -> Iterator[Path]:
+    """Run a server that writes nothing to disk and listens only on a Unix socket; give its path."""
     with folder() as where:
         path = where / "socket"
         command = ["redis-server", "--port", "0", "--unixsocket", str(path), "--dir", str(where)]
         process = subprocess.Popen(
-            [*command, "--save", "", *settings], stdout=subprocess.DEVNULL, stderr=subprocess.PIPE
+            [*command, "--save", "", "--appendonly", "no"],
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.PIPE,
         )
         try:
             _await(path, process)

@@ -4,19 +4,17 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack
 from importlib.metadata import version
 from pathlib import Path
 
 from attrs import frozen
 
-from scripts.bench import disk, redis_server
+from scripts.bench import disk
 from scripts.bench.figures import Aim, Figure, at_least, ratios
 from scripts.bench.race import Contestant, Times, install, race, rate
 from scripts.bench.settings import Settings
 
 TASKS = 2000
-TASKS_BESIDE_REDIS = 500
 
 ENQUEUE = ("submit",)
 DRAIN = ("drain",)
@@ -50,17 +48,8 @@ class Outcome:
 
 
 def measure(settings: Settings) -> Iterator[Figure]:
-    """Race against queues on SQLite, and against queues on Redis if that is there."""
-    yield disk.sync(settings)
-    yield from on_sqlite(settings)
-    if redis_server.version() is None:
-        print("rq and celery are left out: no redis-server is on PATH.", file=sys.stderr)
-    else:
-        yield from beside_redis(settings)
-
-
-def on_sqlite(settings: Settings) -> Iterator[Figure]:
     """Race against queues that keep their tasks in a SQLite file, too."""
+    yield disk.sync(settings)
     ours, many = ourselves()
     peers = [huey(fsync="on"), huey(fsync="off"), persist_queue()]
     peers += [litequeue(synchronous=each) for each in ("FULL", "NORMAL")]
@@ -79,23 +68,6 @@ def _on_many_threads(tasks: int, settings: Settings) -> Iterator[Figure]:
     outcome = Outcome(tasks, race([ours, theirs], tasks, settings))
     what = f"submit on {SUBMITTERS} threads / huey on {SUBMITTERS} threads"
     yield outcome.compare(what, ENQUEUE, ours, [theirs], at_least(2))
-
-
-def beside_redis(settings: Settings) -> Iterator[Figure]:
-    """Race against queues that keep their tasks on a Redis server of this machine."""
-    ours, _ = ourselves()
-    tasks = settings.sized(TASKS_BESIDE_REDIS)
-    with ExitStack() as servers:
-        durable = servers.enter_context(redis_server.server(redis_server.DURABLE))
-        quick = servers.enter_context(redis_server.server(redis_server.QUICK))
-        peers = [
-            on_redis(name, socket, is_durable=socket is durable)
-            for name in ("rq", "celery")
-            for socket in (durable, quick)
-        ]
-        outcome = Outcome(tasks, race([ours, *peers], tasks, settings))
-    yield outcome.compare("submit one by one / rq on Redis", ENQUEUE, ours, peers)
-    yield outcome.compare("drain of single tasks / rq on Redis", DRAIN, ours, peers)
 
 
 def ourselves(submitters: int = 1) -> tuple[Contestant, Contestant]:
@@ -152,18 +124,4 @@ def litequeue(*, synchronous: str) -> Contestant:
         version=found,
         arguments=(f"--synchronous={synchronous}",),
         note="" if synchronous == "FULL" else "loses the last tasks with the power",
-    )
-
-
-def on_redis(name: str, socket: Path, *, is_durable: bool) -> Contestant:
-    """Return rq or celery on the server with this socket."""
-    python, found = install(name, "redis", "packaging")
-    return Contestant(
-        who=name,
-        how="appendfsync always" if is_durable else "no file",
-        program=f"run_{name}.py",
-        python=python,
-        version=f"{found} on Redis {redis_server.version()}",
-        arguments=(f"--socket={socket}",),
-        note="" if is_durable else "loses tasks with the server",
     )

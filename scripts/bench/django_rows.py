@@ -1,0 +1,108 @@
+"""The rows of the `django` group: each queue, on each store that a Django project would give it."""
+
+from __future__ import annotations
+
+import sys
+from functools import cache
+from importlib.metadata import version
+from pathlib import Path
+
+from attrs import evolve, frozen
+
+from scripts.bench.race import install
+
+CONCURRENCY = 8
+"""How many tasks each queue runs at a time."""
+
+STORES = {"sqlite": "SQLite", "redis": "Redis", "postgres": "PostgreSQL"}
+
+MANAGE = ("-m", "django")
+PSYCOPG = "psycopg[binary]"
+
+
+@frozen(kw_only=True)
+class Queue:
+    """A task queue, and how to run its workers."""
+
+    package: str
+    app: str
+    """Its app in `contestants/django_project`."""
+    worker: tuple[str, ...]
+    """The arguments with which Python starts a worker."""
+    copies: int = 1
+    """How many such workers it takes to run `CONCURRENCY` tasks at a time."""
+    extras: tuple[str, ...] = ()
+    """What to install besides the package and Django."""
+    pool: str = ""
+
+
+@frozen
+class Row:
+    """A queue on a store."""
+
+    store: str
+    queue: Queue
+
+    @property
+    def key(self) -> str:
+        """What selects the row on the command line, such as `redis.celery-threads`."""
+        return f"{self.store}.{self.queue.package}-{self.queue.pool}".removesuffix("-")
+
+    @property
+    def how(self) -> str:
+        """What tells the row from the queue's other rows."""
+        store = STORES[self.store]
+        return f"{self.queue.pool}, {store}" if self.queue.pool else store
+
+    @property
+    def name(self) -> str:
+        """What the row is called in messages."""
+        return f"{self.queue.package}, {self.how}"
+
+
+BUQUET = Queue(package="buquet", app="with_buquet", worker=(*MANAGE, "buquet", "worker"))
+HUEY = Queue(package="huey", app="with_huey", worker=(*MANAGE, "run_huey"))
+TASKS_DB = Queue(
+    package="django-tasks-db",
+    app="with_tasks_db",
+    worker=(*MANAGE, "db_worker"),
+    copies=CONCURRENCY,
+    extras=("django-tasks", PSYCOPG),
+)
+Q2 = Queue(package="django-q2", app="with_q2", worker=(*MANAGE, "qcluster"), extras=(PSYCOPG,))
+CELERY_PREFORK = Queue(
+    package="celery",
+    app="with_celery",
+    worker=("-m", "celery", "--app=with_celery.tasks", "worker"),
+    extras=("celery[redis]",),
+    pool="prefork",
+)
+CELERY_THREADS = evolve(
+    CELERY_PREFORK, worker=(*CELERY_PREFORK.worker, "--pool=threads"), pool="threads"
+)
+RQ = Queue(
+    package="rq",
+    app="with_rq",
+    worker=(*MANAGE, "rqworker-pool", "default", f"--num-workers={CONCURRENCY}"),
+    extras=("django-rq",),
+)
+PROCRASTINATE = Queue(
+    package="procrastinate",
+    app="with_procrastinate",
+    worker=(*MANAGE, "procrastinate", "worker", f"--concurrency={CONCURRENCY}"),
+    extras=(PSYCOPG,),
+)
+
+ROWS = (
+    *(Row("sqlite", queue) for queue in (BUQUET, HUEY, TASKS_DB, Q2)),
+    *(Row("redis", queue) for queue in (CELERY_PREFORK, CELERY_THREADS, RQ)),
+    *(Row("postgres", queue) for queue in (BUQUET, TASKS_DB, Q2, PROCRASTINATE)),
+)
+
+
+@cache
+def installed(queue: Queue) -> tuple[Path, str]:
+    """Return a Python that has the queue and our version of Django, and the queue's version."""
+    if queue == BUQUET:
+        return Path(sys.executable), version("buquet")
+    return install(queue.package, *queue.extras, f"django=={version('django')}")
