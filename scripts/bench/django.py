@@ -40,13 +40,13 @@ def speed(rows: Sequence[Row], stores: Stores, settings: Settings) -> Iterator[F
     loads = []
     for run in range(1, settings.runs + 1):
         for row in rows:
-            print(f"run {run} of {settings.runs}: {row.name}", file=sys.stderr)
             with deployed(row, stores) as project:
                 result = speed_trial(
                     project,
                     quiet_tasks=settings.sized(QUIET_TASKS),
                     busy_tasks=settings.sized(BUSY_TASKS),
                 )
+            print(f"run {run} of {settings.runs}: {row.name}: {_summary(result)}", file=sys.stderr)
             results[row].append(result)
             loads.append(os.getloadavg()[0])
     for field, (title, unit) in SPEED_COLUMNS.items():
@@ -112,6 +112,12 @@ def parts() -> dict[str, Callable[[Settings], Iterator[Figure]]]:
         for row in ROWS:
             named[f"{prefix}.{row.key}"] = partial(run, rows=[row])
     return named
+
+
+def _summary(result: Speed) -> str:
+    return ", ".join(
+        f"{number(getattr(result, field))} {unit}" for field, (_, unit) in SPEED_COLUMNS.items()
+    )
 
 
 def _cell(row: Row, unit: str, runs: Sequence[float], note: str = "") -> Beside:
