@@ -12,7 +12,7 @@ from buquet.client.queue import Queue
 from buquet.contrib.django.queues import DEFAULT_SQLITE_FILE, queues_with_unnamed_store
 from buquet.store.names import full_url_of
 
-_UNNAMED_STORE_VARIABLE = "BUQUET_UNNAMED_STORE_OF_SITE"
+UNNAMED_STORE_VARIABLE = "BUQUET_UNNAMED_STORE_OF_SITE"
 """The environment variable with the URL of the site's store, if the site names no store."""
 
 
@@ -22,7 +22,7 @@ def pass_to_worker_processes(queue: Queue) -> None:
     The worker command sets `BUQUET_URL` for handlers. Without this record, its processes would
     conclude that the user has chosen the store.
     """
-    os.environ[_UNNAMED_STORE_VARIABLE] = full_url_of(queue.store) if _is_unnamed(queue) else ""
+    os.environ[UNNAMED_STORE_VARIABLE] = full_url_of(queue.store) if _is_unnamed(queue) else ""
 
 
 def warning_about(queue: Queue) -> str:
@@ -44,5 +44,5 @@ def doctor_checks(queue: Queue) -> Iterator[tuple[str, str, str]]:
 
 
 def _is_unnamed(queue: Queue) -> bool:
-    inherited_url = os.environ.get(_UNNAMED_STORE_VARIABLE)
+    inherited_url = os.environ.get(UNNAMED_STORE_VARIABLE)
     return queue in queues_with_unnamed_store or full_url_of(queue.store) == inherited_url
