@@ -56,6 +56,7 @@ def prepare(queue: Queue | None, call: TypeInputOptions) -> TypeInputOptions:
         _, headers = _capture(queue, copy, key, is_complete=False)
         before = options.get("headers") or {}
         if headers != before:
+            options.before_middleware = _copy_of_options(options)
             options["headers"] = headers
             if options.own is not None:
                 _adopt_changed_headers(options.own, before, headers)

@@ -11,12 +11,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar, Unpack, cast, overload
 
 from buquet.client import capture
+from buquet.client.intake import PreparedOptions
 from buquet.client.queue import Queue
 from buquet.client.schedule_sync import OwnerAndSchedules
 from buquet.client.schedules import (
     Periodic,
     PeriodicOptions,
     ScheduleOptions,
+    first_unschedulable_option,
     with_defaults,
 )
 from buquet.core.iterables import read_iterators
@@ -26,7 +28,7 @@ from buquet.errors import ConfigurationError, InvalidOptions, InvalidPayload
 from buquet.handlers import naming, resolve
 from buquet.handlers.handler import Handler, HandlerOptions
 from buquet.handlers.hooks import HookDecorators, TaskHooks
-from buquet.handlers.options import INHERITED_OPTIONS, SubmitOptions
+from buquet.handlers.options import SubmitOptions
 from buquet.handlers.parameters import Parameters
 
 P = ParamSpec("P")
@@ -395,7 +397,7 @@ class TaskFunction(Generic[P, R]):
         Use this to submit calls to different functions together. The arguments and options are
         copied and the queue's submit middleware runs now, so each call keeps its own tenant or
         language. The middleware runs again around `Queue.submit_many`, but adds no headers to
-        prepared calls.
+        prepared calls. To run the call regularly, pass it to `Schedules.save`.
 
         Raises:
             TypeError: if the function does not take these arguments.
@@ -403,7 +405,9 @@ class TaskFunction(Generic[P, R]):
         queue = None
         with suppress(Exception):  # it may have no queue yet, no settings or no current app
             queue = self._registry.queue
-        return capture.prepare(queue, self._build_call(args, kwargs))
+        task_type, input, options = capture.prepare(queue, self._build_call(args, kwargs))
+        cast(PreparedOptions, options).function_defaults = self.handler.defaults
+        return task_type, input, options
 
     def _build_call(
         self, args: tuple[Any, ...], kwargs: dict[str, Any]
@@ -487,11 +491,8 @@ def _reachable(
 
 def _require_schedulable_options(handler: Handler) -> None:
     """Refuse options that runs of a schedule would ignore."""
-    # `forget_input` may be a default for all, and the schedule has to keep its input anyway.
-    allowed = (*INHERITED_OPTIONS, "ttl", "ttl_seconds", "forget_input")
-    for name, value in handler.defaults.items():
-        if value and name not in allowed:
-            raise ConfigurationError(
-                f"Runs of a schedule can't have {name!r}, which task {handler.task_type!r} "
-                "declares. Let the schedule run a task of another type, which submits this one."
-            )
+    if name := first_unschedulable_option(handler.defaults):
+        raise ConfigurationError(
+            f"Runs of a schedule can't have {name!r}, which task {handler.task_type!r} "
+            "declares. Let the schedule run a task of another type, which submits this one."
+        )

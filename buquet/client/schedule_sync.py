@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable, Sequence
-from contextlib import suppress
 
 from attrs import evolve, frozen
 
@@ -15,7 +14,7 @@ from buquet.concurrency.fan_out import act_on_each
 from buquet.core import keys
 from buquet.core.owners import CONFIG_FILE_OWNER, Owner, fingerprint
 from buquet.core.schedule import Schedule
-from buquet.errors import DamagedObject, ScheduleNotFound, StoreError, StoreUnavailable
+from buquet.errors import DamagedObject, StoreError, StoreUnavailable
 from buquet.ledger.schedule_records import ScheduleRecords
 
 logger = logging.getLogger(__name__)
@@ -53,8 +52,7 @@ def sync_schedules(queue: Queue, given: Sequence[OwnerAndSchedules], *, prune: b
         found = []
     if prune:
         for name in found:
-            with suppress(ScheduleNotFound):
-                queue.schedules.delete(name)
+            queue.schedules.delete(name, missing_ok=True)
     elif found:
         logger.warning("%s", describe_undeclared(found))
     return SyncReport(saved, found if prune else [])

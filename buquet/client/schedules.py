@@ -16,9 +16,10 @@ from buquet.client.query.read_ahead import read_each
 from buquet.client.submit import build, insert
 from buquet.clock import EPOCH
 from buquet.core import cron, keys, payload
+from buquet.core.calls import django_function_of, is_django_call
 from buquet.core.defaults import note_of
 from buquet.core.model import Task
-from buquet.core.schedule import CatchUp, Schedule
+from buquet.core.schedule import CatchUp, Schedule, is_schedule_name
 from buquet.core.times import Duration, moment, seconds
 from buquet.errors import (
     DamagedObject,
@@ -30,6 +31,7 @@ from buquet.errors import (
 from buquet.events.hooks import HookRunner
 from buquet.handlers import resolve
 from buquet.handlers.options import INHERITED_OPTIONS, InheritedOptions, SubmitOptions
+from buquet.handlers.parameters import Parameters
 from buquet.ledger.ledger import Ledger
 from buquet.ledger.payloads import MAX_INLINE_BYTES
 from buquet.ledger.schedule_records import ScheduleRecords
@@ -102,6 +104,16 @@ def with_defaults(given: ScheduleOptions, submit_options: Mapping[str, Any]) -> 
     return cast(ScheduleOptions, resolve.merged(defaults, cast(SubmitOptions, given)))
 
 
+def first_unschedulable_option(submit_options: Mapping[str, Any]) -> str | None:
+    """Return the name of an option that runs of a schedule would ignore, if there is one."""
+    # `forget_input` may be a default for all, and the schedule has to keep its input anyway.
+    allowed = (*INHERITED_OPTIONS, "ttl", "ttl_seconds", "forget_input")
+    for name, value in submit_options.items():
+        if value and name not in allowed:
+            return name
+    return None
+
+
 def make_schedule(
     name: str,
     task_type: str,
@@ -171,6 +183,18 @@ class Schedules:
         found = read_each(self._ledger.store, self._records.current, self._records.listed())
         return iter([saved.schedule for saved in found if saved])
 
+    def __contains__(self, name: object) -> bool:
+        """Return whether a schedule with this name is saved, even if it is disabled.
+
+        You can also pass a `Schedule`, which must equal the saved schedule.
+        """
+        if isinstance(name, Schedule):
+            return name in iter(self)
+        try:
+            return is_schedule_name(name) and self._records.read(name) is not None
+        except DamagedObject:  # the name is taken until you delete the schedule
+            return True
+
     def get(self, name: str) -> Schedule:
         """Return the schedule with this name.
 
@@ -183,24 +207,100 @@ class Schedules:
         return saved.schedule
 
     def save(
-        self, name: str, task_type: str, input: Any = None, **options: Unpack[ScheduleOptions]
+        self,
+        name: str,
+        task_type: str | tuple[str, Any, SubmitOptions],
+        input: Any = None,
+        **options: Unpack[ScheduleOptions],
     ) -> Schedule:
         """Save a schedule and return it, replacing any schedule with the same name.
 
         Replacing a schedule cancels the future runs that it had planned. Saving an identical
-        schedule has no effect. See `ScheduleOptions` for the options.
+        schedule has no effect.
+
+        Args:
+            name: the name of the schedule.
+            task_type: a prepared call, such as `sync.prepare(account=7)`, or the name of a task
+                type. Runs of a prepared call get its options and those of its function, but no
+                headers from submit middleware. With a name, they get the function's options only
+                if this process has imported the function. On Django, buquet imports your apps'
+                `tasks` modules to look for it.
+            input: the input of each run, if `task_type` is a name.
+            **options: see `ScheduleOptions`. They override the options of the call.
 
         Raises:
-            TypeError: if you pass an unknown option.
-            InvalidOptions: if an option is out of range or contradicts another.
+            TypeError: if you pass an unknown option, or arguments that the function does not take.
+            InvalidOptions: if an option is out of range or contradicts another, or if a prepared
+                call has an option that runs of a schedule can't have, such as `unique`.
             InvalidPayload: if the input can't be serialized as JSON, is too large, or violates its
                 schema.
         """
+        if isinstance(task_type, tuple) and len(task_type) == 3:
+            if input is not None:
+                raise TypeError("A prepared call has its input. Pass all arguments to prepare(…).")
+            task_type, input, prepared = task_type
+            self._check_django_arguments(task_type, input)
+            call_options = self._options_of_prepared_call(task_type, input, prepared)
+            return self._save(name, task_type, input, call_options, options)
+        is_missing = self._is_missing_from_site(task_type, input)
+        schedule = self._save(name, task_type, input, {}, options)
+        if is_missing:
+            logger.warning(
+                "Schedule %s was saved without the options of %s, because no such task was found. "
+                "Import the function, and pass function.prepare(…) instead of its name.",
+                name,
+                schedule.task_name,
+            )
+        return schedule
+
+    def _save(
+        self,
+        name: str,
+        task_type: str,
+        input: Any,
+        call_options: SubmitOptions,
+        options: ScheduleOptions,
+    ) -> Schedule:
         input = self._stored_input(task_type, input)
-        settled = with_defaults(options, self._intake.options(task_type, input, {}))
+        settled = with_defaults(options, self._intake.options(task_type, input, call_options))
         return _log_cron_warnings(
             self._change(name, partial(make_schedule, name, task_type, input, settled))
         )
+
+    def _is_missing_from_site(self, task_type: str, input: Any) -> bool:
+        """Return whether a Django site lacks a function, even after importing its tasks."""
+        if self._intake.import_site_tasks is None or self._intake.handler(task_type, input):
+            return False
+        self._intake.import_site_tasks()
+        return self._intake.handler(task_type, input) is None
+
+    def _check_django_arguments(self, task_type: str, input: Any) -> None:
+        """Check the arguments of Django's `@task`, whose `prepare` accepts any, like `enqueue`."""
+        handler = self._intake.handler(task_type, input)
+        if handler and is_django_call(task_type, input):
+            cast(Parameters, handler.parameters).match(tuple(input["args"]), input["kwargs"])
+
+    def _options_of_prepared_call(
+        self, task_type: str, input: Any, prepared: SubmitOptions
+    ) -> SubmitOptions:
+        """Return the options of a call and its function. Refuse any that runs would ignore."""
+        declared = getattr(prepared, "function_defaults", None)
+        if declared is None:
+            handler = self._intake.handler(task_type, input)
+            declared = handler.defaults if handler else SubmitOptions()
+        # With the headers of today's request, all future runs would be part of its trace.
+        before_middleware = getattr(prepared, "before_middleware", None)
+        given = prepared if before_middleware is None else before_middleware
+        # A Django call includes the site's defaults, which must not rule out all schedules.
+        own = getattr(prepared, "own", None)
+        chosen = resolve.merged(declared, given if own is None else own)
+        if option := first_unschedulable_option(chosen):
+            function = django_function_of(task_type, input) or task_type
+            raise InvalidOptions(
+                f"Runs of a schedule can't have {option!r}, which this call of {function} has. "
+                "Remove the option, or schedule another task that submits this call."
+            )
+        return resolve.merged(declared, given)
 
     def declare(self, given: Periodic) -> Schedule:
         """Save a schedule that is declared in code. Workers call this when they start.
@@ -259,14 +359,18 @@ class Schedules:
 
         return self._change(name, edit)
 
-    def delete(self, name: str) -> None:
+    def delete(self, name: str, *, missing_ok: bool = False) -> None:
         """Delete a schedule. This cancels the future runs that are already planned.
 
         Raises:
-            ScheduleNotFound: if no schedule has this name.
+            ScheduleNotFound: if no schedule has this name, unless you pass `missing_ok=True`.
         """
         try:
             self.disable(name)
+        except ScheduleNotFound:
+            if missing_ok:
+                return
+            raise
         except DamagedObject as error:
             logger.warning(
                 "Planned runs of schedule %s could not be cancelled and will still run: %s",

@@ -13,7 +13,7 @@ from datetime import UTC, datetime, timedelta, tzinfo
 from enum import StrEnum
 from functools import cached_property
 from itertools import count, dropwhile, islice, takewhile
-from typing import Any
+from typing import Any, TypeGuard
 
 from attrs import Attribute, evolve, field, frozen
 from cronsim import CronSim
@@ -60,8 +60,13 @@ def _parse_catch_up(value: Any) -> CatchUp:
         raise InvalidOptions(f"catch_up must be one of {known}, not {value!r}.") from None
 
 
+def is_schedule_name(value: object) -> TypeGuard[str]:
+    """Return whether a value is valid as the name of a schedule."""
+    return isinstance(value, str) and _SCHEDULE_NAME.fullmatch(value) is not None
+
+
 def _check_name(_: object, __: Attribute[str], value: Any) -> None:
-    if not isinstance(value, str) or not _SCHEDULE_NAME.fullmatch(value):
+    if not is_schedule_name(value):
         raise InvalidOptions(
             f"{value!r} is not a valid schedule name. Use 1 to 128 letters, digits, '.', '_', ':' "
             "or '-'."

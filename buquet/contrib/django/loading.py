@@ -12,6 +12,8 @@ from django.conf import settings
 from django.core import checks
 from django.utils.module_loading import autodiscover_modules
 
+from buquet.testing.sandbox import is_importing
+
 logger = logging.getLogger(__name__)
 
 has_run_checks = threading.Event()
@@ -64,6 +66,19 @@ def import_tasks() -> None:
         _first_import_error.clear()
     if _first_import_error:
         raise _first_import_error[0]
+
+
+def try_to_import_tasks() -> None:
+    """Import the `tasks` module of each app, in a web process. Log an error instead of raising it.
+
+    Nothing is imported while a module or the apps are loading, since that import may be circular.
+    """
+    if not apps.ready or is_importing():
+        return
+    try:
+        import_tasks()
+    except Exception as error:  # noqa: BLE001 -- a web process may lack what only workers need
+        logger.warning("Could not import the apps' `tasks` modules: %r", error)
 
 
 def import_urls() -> None:

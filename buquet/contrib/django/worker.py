@@ -30,7 +30,7 @@ from buquet.contrib.django.connections import (
     renewing_connections_without_autocommit,
     warn_of_unfit_databases,
 )
-from buquet.contrib.django.loading import load_site
+from buquet.contrib.django.loading import load_site, try_to_import_tasks
 from buquet.contrib.django.outbox import table
 from buquet.contrib.django.outbox.backlog import Backlog
 from buquet.contrib.django.queues import DEFAULT_ALIAS, have_same_store
@@ -88,6 +88,7 @@ def _avoid_duplicate_logs() -> None:
 def register_site_with_queue(*, queue: Queue, **_: Any) -> None:
     """Register the site's functions with a new queue. In immediate mode, add a worker too."""
     tasks.bind(queue, unless_bound=True)
+    queue.intake.import_site_tasks = try_to_import_tasks
     if HAS_DJANGO_TASKS:
         from buquet.contrib.django import handlers  # noqa: PLC0415 -- it needs django.tasks
 
