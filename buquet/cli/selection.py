@@ -211,7 +211,7 @@ def warn_about_unknown_queues(wanted: Selection) -> None:
 # --- ids that were typed, or piped in as lines, `buquet list` output or CSV
 
 _WHOLE_ID = re.compile(r"(?:[0-9a-f]-?){32}", re.IGNORECASE)
-_SHORT_ID = re.compile(r"[0-9a-f]{4}[0-9a-f-]{0,31}", re.IGNORECASE)
+_SHORT_ID = re.compile(r"[0-9a-f]{4}[0-9a-f-]{0,31}(?:(?:…|\.{2,3})[0-9a-f]{4})?", re.IGNORECASE)
 _CSV_HEADING = re.compile(r"(?:task[ _-]?)?ids?|sep=", re.IGNORECASE)
 _CSV_DELIMITER = re.compile(r"[,;]")
 _FIELD_SEPARATOR = re.compile(r"[,;\s]")
@@ -236,45 +236,58 @@ def _ids_from_stdin() -> Iterator[str]:
     text = saved.decode("utf-8", "replace")
     if text.lstrip().startswith(("[", "{")):
         raise InvalidOptions("Expected ids on stdin, but got JSON. Pass one id per line.")
-    ignored: list[str] = []
+    unused: list[str] = []
     ambiguous_patterns = _ambiguous_first_fields(text)
     for cells in _csv_rows(text):
+        words = [word for cell in cells for word in _FIELD_SEPARATOR.split(cell)]
         if whole := [cell for cell in cells if _WHOLE_ID.fullmatch(cell)]:
-            yield from whole  # beside these, digits in the first cell are a row or order number
+            yield from whole
+            # Beside whole ids, a number is a row or order number, and needs no warning.
+            unused += (word for word in words if not _is_ambiguous(word, [_NUMBER_OR_DATE]))
         elif cells and cells[0] and not any(map(_CSV_HEADING.fullmatch, cells)):
             first, *others = cells[0].split()
-            is_ambiguous = any(pattern.fullmatch(first) for pattern in ambiguous_patterns)
-            if is_ambiguous and not _DISTINCT_PREFIX.match(first):
+            if _is_ambiguous(first, ambiguous_patterns):
                 raise InvalidOptions(
                     f"{first!r} on stdin could be a short task id, or another value such as a row "
-                    "number. Nothing was changed. Pass only the column with the task ids."
+                    "or order number. Nothing was changed. Pass only the column with the task "
+                    "ids, with at least eight digits of each id."
                 )
             yield first
             yield from filter(_WHOLE_ID.fullmatch, others)
-            ignored += (
-                word for word in others if _SHORT_ID.fullmatch(word) and not _WHOLE_ID.match(word)
-            )
+            unused += words[1:]
+        else:
+            unused += words
+    _warn_about_short_ids(unused)
+
+
+def _warn_about_short_ids(unused_words: Iterable[str]) -> None:
+    ignored = [
+        word for word in unused_words if _SHORT_ID.fullmatch(word) and not _WHOLE_ID.match(word)
+    ]
     if ignored:
         more = f" and {len(ignored) - 1:,} more" if ignored[1:] else ""
         show.warn(
-            f"Ignored {ignored[0]!r}{more}: after the first field of a line, only whole ids count. "
-            "Put each short id on its own line."
+            f"Ignored {ignored[0]!r}{more}. If you meant short ids, put each on its own line."
         )
+
+
+def _is_ambiguous(value: str, patterns: Iterable[re.Pattern[str]]) -> bool:
+    """Return whether a value fits a pattern, and is short enough to match a task by chance."""
+    is_match = any(pattern.fullmatch(value) for pattern in patterns)
+    return is_match and not _DISTINCT_PREFIX.match(value)
 
 
 def _ambiguous_first_fields(text: str) -> list[re.Pattern[str]]:
     """Return the patterns of first fields that are unsafe to read as short ids in this input.
 
-    A table's first column may hold row numbers, which would match the ids of unrelated tasks.
+    The first column may hold row or order numbers, which would match the ids of unrelated tasks.
     """
     lines = [line.strip(" \r\"'") for line in text.split("\n")]
     if any(_WHOLE_ID.search(line) and not _WHOLE_ID.match(line) for line in lines):
         return [_NUMBER_OR_DATE, _SHORT_ID]  # the task ids are in a later column
     if _has_ids_in_first_column(lines):
         return []  # some ids have no letter
-    if any(_FIELD_SEPARATOR.search(line) and not _CSV_HEADING.fullmatch(line) for line in lines):
-        return [_NUMBER_OR_DATE]
-    return []
+    return [_NUMBER_OR_DATE]
 
 
 def _has_ids_in_first_column(lines: list[str]) -> bool:

@@ -78,10 +78,25 @@ def test_only_the_ids_in_a_list_are_read(cli, queue, text, encoding):
     assert result.exit_code == 0
 
 
-def test_a_short_id_that_is_ignored_is_named(cli, queue):
-    a, b = (queue.submit("a").id[:8] for _ in range(2))
+@pytest.mark.parametrize(
+    "line",
+    ["{a} {b}", "{a},{b}", "{a}; {b}", '"{a}","Ann","{b}"', "{whole},{b}", "{b},{whole}", ",{b}"],
+)
+@pytest.mark.parametrize("ignored", ["8f3a", "12345678", "8f3a0c1d…0012"])
+def test_a_short_id_that_is_ignored_is_named(cli, queue, line, ignored):
+    whole = queue.submit("a").id
 
-    assert f"Ignored '{b}'" in cli("cancel", "-", input=f"{a} {b}").stderr
+    result = cli("cancel", "-", input=line.format(a=whole[:8], b=ignored, whole=whole))
+
+    assert f"Ignored '{ignored}'" in result.stderr
+
+
+def test_numbers_and_dates_beside_a_whole_id_get_no_warning(cli, queue):
+    task = queue.submit("a")
+
+    result = cli("cancel", "-", input=f"order,id,day\n1001,{task.id},2026-01-05\n")
+
+    assert (result.stderr, queue.get(task.id).status) == ("", "cancelled")
 
 
 @pytest.fixture
@@ -152,8 +167,18 @@ def test_a_row_number_is_not_taken_for_a_dependency(cli, queue, number):
     assert (result.exit_code, list(queue.list(task_type="join"))) == (2, [])
 
 
-def test_a_short_id_of_decimal_digits_is_read_from_a_single_column(cli, queue, number):
-    result = cli("cancel", "-", input=f"Task ID\n{number} \n")
+@pytest.mark.parametrize(
+    "text", ["{number}", "ID\n{number} \n", '"1001"\r\n"{number}"\r\n', "A-1001\n{number}\n"]
+)
+def test_a_single_column_of_order_numbers_changes_nothing(cli, queue, number, text):
+    result = cli("cancel", "-", input=text.format(number=number))
+
+    assert (result.exit_code, list(queue.list("cancelled"))) == (2, [])
+    assert "at least eight" in result.stderr
+
+
+def test_a_short_id_of_decimal_digits_is_accepted_as_an_argument(cli, queue, number):
+    result = cli("cancel", number)
 
     assert result.exit_code == 0
     assert [task.id[:4] for task in queue.list("cancelled")] == [number]
