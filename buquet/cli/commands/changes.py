@@ -19,6 +19,7 @@ from buquet.cli.options import (
     flag,
     number,
     option,
+    parse_seconds,
 )
 from buquet.cli.output import lists, show
 from buquet.cli.selection import Selector, count_late, find_dependencies, resolve_ids
@@ -149,6 +150,15 @@ def resubmit(
         int | None,
         number(-100, 100, "From -100 to 100; higher runs first.  [default: the original's]"),
     ] = None,
+    timeout_seconds: Annotated[
+        float | None,
+        option(
+            "DURATION",
+            "How long one attempt may run.  [default: the original's]",
+            "--timeout",
+            parser=parse_seconds,
+        ),
+    ] = None,
     depends_on: DependsOn = None,
 ) -> None:
     """Submit copies of finished tasks.
@@ -159,7 +169,7 @@ def resubmit(
 
     Example: buquet resubmit --status expired --ttl 1h
     """
-    options = session.given(**asdict(timing), priority=priority)
+    options = session.given(**asdict(timing), priority=priority, timeout_seconds=timeout_seconds)
     options["archive"] = not selector.task_ids  # so that a repeat continues with the other tasks
     if depends_on:
         if "-" in depends_on and "-" in (selector.task_ids or ()):

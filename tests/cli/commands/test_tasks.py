@@ -338,6 +338,17 @@ def test_resubmit_prints_the_id_of_a_new_task_like_the_expired_one(cli: Cli, que
     assert new.id != old.id
 
 
+@pytest.mark.parametrize(("flags", "seconds"), [((), 5), (("--timeout", "10m"), 600)])
+def test_resubmit_keeps_the_stored_timeout_unless_given_another(
+    cli: Cli, queue: Queue, flags: tuple[str, ...], seconds: int
+) -> None:
+    queue.cancel(queue.submit("a", timeout_seconds=5).id)
+
+    cli("resubmit", "--status", "cancelled", *flags)
+
+    assert [copy.timeout_seconds for copy in queue.list("pending")] == [seconds]
+
+
 def test_archive_takes_a_task_out_of_the_list_of_expired_ones(cli: Cli, queue: Queue) -> None:
     task = queue.submit("a")
     queue.mark_expired(task.id)
