@@ -43,6 +43,7 @@ SORT_LIMIT_NOTE = (
 
 MAX_INPUT_CHARACTERS = 200
 MAX_ERROR_CHARACTERS = 200
+MAX_LABEL_CHARACTERS = 80
 
 _LABEL_AND_HINT_BY_FILTER = {
     "queue": ("Queue", "name"),
@@ -221,7 +222,7 @@ def _task_table(
         (
             *([_checkbox(task, view.request.name_of(task))] if may_change else []),
             widgets.status_badge(task),
-            view.link_to_task(task.id, widgets.with_wrap_points(view.request.name_of(task))),
+            _type_cell(view, task),
             tag.code(short_id(task.id)),
             ago(task.updated_at, timing.now_or_last_change(task, now)),
             _duration_text(timing.waited(task, now)),
@@ -239,6 +240,17 @@ def _task_table(
     if not (found and may_change):
         return shown
     return tag.form(shown, _action_bar(chosen), method="get", action=view.link("change"))
+
+
+def _type_cell(view: View, task: Task) -> Markup:
+    """Return a link with the task's name, and below it the task's `label` header, if any."""
+    link = view.link_to_task(task.id, widgets.with_wrap_points(view.request.name_of(task)))
+    label = task.headers.get("label")
+    if not label:
+        return link
+    if len(label) > MAX_LABEL_CHARACTERS:
+        label = f"{label[: MAX_LABEL_CHARACTERS - 1]}…"
+    return tag.div(link, tag.div(label, class_="note"))
 
 
 def _duration_text(span: timedelta | None) -> str | None:

@@ -45,7 +45,7 @@ def test_untrusted_text_is_html_escaped(browser: Browser, queue: Queue) -> None:
     def mail(_: object) -> None:
         raise PermanentError(HOSTILE_TEXT)
 
-    failed = queue.submit("mail", {HOSTILE_TEXT: HOSTILE_TEXT})
+    failed = queue.submit("mail", {HOSTILE_TEXT: HOSTILE_TEXT}, headers={"label": HOSTILE_TEXT})
     worker.drain()
     spoilt = queue.submit("mail").id
     claim_task(queue, spoilt)

@@ -47,6 +47,21 @@ def test_tasks_are_found_by_each_filter(browser: Browser, queue: Queue, clock: F
     assert found("worker=nobody") == set()
 
 
+def test_list_shows_the_label_header_and_no_other(browser: Browser, queue: Queue) -> None:
+    queue.submit("export", headers={"label": "Orders of 2026", "user": "ann"})
+
+    text = browser.open("/queue/tasks").text
+
+    assert "Orders of 2026" in text
+    assert "ann" not in text.split()
+
+
+def test_long_label_is_shortened(browser: Browser, queue: Queue) -> None:
+    queue.submit("export", headers={"label": "x" * 500})
+
+    assert re.findall(r"xx+…?", browser.open("/queue/tasks").html) == ["x" * 79 + "…"]
+
+
 def test_invalid_filter_shows_an_inline_error(browser: Browser) -> None:
     page = browser.open("/queue/tasks?since=yesterday&type=mail")
 
