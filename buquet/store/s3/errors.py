@@ -148,13 +148,16 @@ class ErrorKind(Enum):
         "InvalidBucketName",
         StoreMisconfigured,
         "can't be used with these boto3 settings: {}. Correct them. An endpoint is a URL "
-        "like 'https://s3.example.com'; AWS_CA_BUNDLE names a private certificate authority.",
+        "like 'https://s3.example.com'; AWS_CA_BUNDLE is the certificate file of a private "
+        "certificate authority.",
     )
 
 
 _KIND_BY_CODE = {code: kind for kind in ErrorKind for code in kind.value.codes.split()}
 
-_BAD_SETTINGS_PATTERN = re.compile(r"CERTIFICATE|WRONG_VERSION_NUMBER|\[Errno 2\]|Failed to parse")
+_BAD_SETTINGS_PATTERN = re.compile(
+    r"CERTIFICATE|WRONG_VERSION_NUMBER|\[Errno 2\]|\[X509|Failed to parse"
+)
 """Matches the HTTP client's errors for settings with which it can't even connect."""
 
 _TIMEOUT_PATTERN = re.compile(r"Read timeout|RequestTimeout|Gateway ?Time-?out")
@@ -172,11 +175,25 @@ def classify(error: Exception, *, is_sent: bool = False) -> ErrorKind:
         unknown = ErrorKind.BROKEN if is_broken else ErrorKind.REFUSED
         kind = _KIND_BY_CODE.get(code) or _KIND_BY_CODE.get(str(status), unknown)
         return ErrorKind.OVERLOADED if kind is ErrorKind.BUSY and is_broken else kind
-    if _BAD_SETTINGS_PATTERN.search(str(getattr(error, "kwargs", {}).get("error"))):
+    http_error = getattr(error, "kwargs", {}).get("error")
+    if _BAD_SETTINGS_PATTERN.search(str(http_error)) or _is_unreadable_ca_bundle(http_error):
         return ErrorKind.BAD_SETTINGS
     names = (each.__name__ for each in type(error).__mro__)
     unknown = ErrorKind.BROKEN if is_sent else ErrorKind.BAD_SETTINGS
     return next((_KIND_BY_CODE[name] for name in names if name in _KIND_BY_CODE), unknown)
+
+
+def _is_unreadable_ca_bundle(http_error: object) -> bool:
+    """Return whether the HTTP client could not open the CA bundle, such as a directory.
+
+    urllib3 then wraps the file's `OSError` in its own `SSLError`. The error number alone doesn't
+    tell, because a connection can fail with "Permission denied" too.
+    """
+    if not isinstance(http_error, Exception) or type(http_error).__name__ != "SSLError":
+        return False
+    cause = http_error.__cause__
+    # The errors of the `ssl` module are `OSError`s too, and may be due to the network.
+    return isinstance(cause, OSError) and type(cause).__module__ == "builtins"
 
 
 def retry_after(error: Exception) -> float:

@@ -16,7 +16,7 @@ import pytest
 import trustme
 from attrs import evolve
 
-from buquet import StoreError
+from buquet import StoreError, StoreMisconfigured
 from buquet.store.patience import without_retries
 from buquet.store.s3.ca_bundle import load_ca_bundle_once
 from scripts.bench.s3_proxy import Tls, wire_to
@@ -150,6 +150,21 @@ def test_a_bundle_that_failed_to_load_is_tried_again(store, bundle, loads):
             read(store)
 
     assert len(loads) == 2
+
+
+@pytest.mark.parametrize(
+    "name", ["directory", "missing.pem", "bundle.pem/inside", "loop.pem", "empty.pem", "cut.pem"]
+)
+def test_a_bundle_that_cannot_be_loaded_is_a_misconfiguration(server, bundle, monkeypatch, name):
+    folder = bundle.parent
+    (folder / "directory").mkdir()
+    (folder / "loop.pem").symlink_to("loop.pem")
+    (folder / "empty.pem").touch()
+    (folder / "cut.pem").write_bytes(bundle.read_bytes()[:200])
+    monkeypatch.setenv("AWS_CA_BUNDLE", str(folder / name))
+
+    with closing(server.store()) as store, pytest.raises(StoreMisconfigured, match="AWS_CA_BUNDLE"):
+        read(store)
 
 
 def test_a_users_own_client_is_left_alone(server, loads):
