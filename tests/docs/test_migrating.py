@@ -1,6 +1,7 @@
-"""What the migration guide calls equivalent runs alike on Celery and on buquet."""
+"""What the migration guide calls equivalent runs alike on the other queue and on buquet."""
 
 import json
+import os
 import subprocess
 import sys
 from datetime import timedelta
@@ -9,7 +10,7 @@ import pytest
 
 from buquet import Registry, RetryableError, Worker, connect
 from buquet.testing import FakeClock
-from tests.docs.reading import ROOT, blocks
+from tests.docs.reading import ROOT, blocks, python_under
 
 CASES = {  # whether it is eager, the function, what that raises, options of apply_async
     "success": (False, "plain", None, {}),
@@ -125,3 +126,40 @@ def test_runs_signals_and_outcomes_differ_only_as_stated(on_celery):
 
     assert {name: each for name, each in both.items() if each[0] != each[1]} == DIFFERENCES
     assert both["self.retry"][1] == "run, retry, " * 3 + "run, failed, FAILURE"
+
+
+Q2_SITE = """
+INSTALLED_APPS = ["buquet.contrib.django", "shop"]
+TASKS["default"]["OPTIONS"] |= {"path": "queue.db", "timeout_seconds": 0.1}
+"""
+
+STUCK_TASK = """
+from buquet.contrib.django import tasks
+
+@tasks.task
+def stuck():
+    sum(range(10**15))  # C code, which only a kill can stop
+"""
+
+
+@pytest.mark.long
+def test_settings_for_django_q2_kill_a_stuck_task_and_retry_it_later(tmp_path):
+    (settings,) = python_under(ROOT / "docs/migrating.md", "Coming from django-q2")
+    (tmp_path / "settings.py").write_text(settings + Q2_SITE)
+    (tmp_path / "shop").mkdir()
+    (tmp_path / "shop" / "tasks.py").write_text(STUCK_TASK)
+
+    for command in ("submit --type shop.tasks.stuck", "worker --threads 4 --burst"):
+        subprocess.run(
+            [sys.executable, "-m", "django", "buquet", *command.split()],
+            cwd=tmp_path,
+            env=os.environ | {"DJANGO_SETTINGS_MODULE": "settings"},
+            check=False,  # a burst that leaves a retry has its own exit code
+            timeout=60,
+        )
+
+    with connect(path=tmp_path / "queue.db") as queue:
+        (task,) = queue.list()
+    assert (task.status, task.retry_count, task.max_retries) == ("pending", 1, 2)
+    assert task.last_error.startswith("timeout")
+    assert task.available_at - task.updated_at == timedelta(seconds=120)

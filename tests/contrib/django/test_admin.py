@@ -18,7 +18,7 @@ from buquet import Queue, RescheduleError, TaskStatus, Worker
 from buquet.contrib.django import get_queue
 from tests.contrib.django.project.settings import BACKEND
 from tests.contrib.django.project.shop.tasks import add, note
-from tests.docs.reading import ROOT, blocks
+from tests.docs.reading import ROOT, blocks, python_under
 
 HOME = "/admin/buquet/task/"
 
@@ -176,7 +176,8 @@ def test_the_dashboard_is_mounted_elsewhere_as_its_page_says(queue: Queue) -> No
 def _migration_guide():
     urls = ModuleType("urls")
     (site,) = (each for each in blocks(ROOT / "docs/django.md", "python") if "AdminSite" in each)
-    exec("\n".join([*blocks(ROOT / "docs/migrating.md", "python")[-1:], site]), vars(urls))
+    (view,) = python_under(ROOT / "docs/migrating.md", "Polling from a view")
+    exec(f"{view}\n{site}", vars(urls))
     urls.urlpatterns = [
         path("admin/", admin.site.urls),
         path("staff/", urls.site.urls),
