@@ -26,7 +26,7 @@ from buquet.process.loading import EXAMPLE_WORKER_PATH, load_worker, require_cwd
 from buquet.store import Store
 from buquet.store.location import SITE_URL_VARIABLE
 from buquet.store.names import full_url_of, redacted, url_of
-from buquet.store.plugins import is_plugin_url
+from buquet.store.plugins import is_plugin_store, is_plugin_url
 from buquet.store.sqlite.pool import is_missing
 from buquet.testing.sandbox import is_test_run
 
@@ -34,7 +34,8 @@ Url = Annotated[
     str | None,
     option(
         "URL",
-        "The store: s3://bucket/prefix or sqlite:///queue.db.  [default: BUQUET_URL]",
+        "The store: s3://bucket/prefix, sqlite:///queue.db or postgresql://host/database.  "
+        "[default: BUQUET_URL]",
         "--url",
     ),
 ]
@@ -323,7 +324,8 @@ def warn_if_store_has_no_queue(store: Store) -> None:
         return
     with suppress(StoreAccessDenied):  # the command itself may need no permission to list
         if not has_queue(store):
-            show.warn(f"No queue found at {url_of(store)}. Check the bucket and the prefix.")
+            suspects = "URL" if is_plugin_store(store) else "bucket and the prefix"
+            show.warn(f"No queue found at {url_of(store)}. Check the {suspects}.")
 
 
 def has_queue(store: Store) -> bool:

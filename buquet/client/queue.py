@@ -914,9 +914,9 @@ def connect(
     """Return the `Queue` in a store. The queue connects when you first use it.
 
     Args:
-        url: `s3://bucket/prefix`, `sqlite:///relative.db`, `sqlite:////absolute.db`, `memory:`, or
-            a plug-in's URL. If you don't pass `url`, `bucket` or `path`, buquet uses the
-            environment variable `BUQUET_URL`.
+        url: `s3://bucket/prefix`, `sqlite:///relative.db`, `sqlite:////absolute.db`, `memory:`,
+            `postgresql://user:password@host/database`, or a plug-in's URL. If you don't pass
+            `url`, `bucket` or `path`, buquet uses the environment variable `BUQUET_URL`.
         by: the author to record in task histories. Defaults to `user@host`.
         coalesce: whether concurrent submits always share writes. See `Queue.batching`.
         doorbell: whether a submit notifies idle workers on S3, which takes up to two more requests.

@@ -89,8 +89,8 @@ def open_store(
     No request is sent and no file is opened until you use the store.
 
     Args:
-        url: `s3://bucket/prefix`, `sqlite:///relative.db`, `sqlite:////absolute.db` or `memory:`;
-            or a URL whose scheme a plug-in offers.
+        url: `s3://bucket/prefix`, `sqlite:///relative.db`, `sqlite:////absolute.db`, `memory:`,
+            `postgresql://user:password@host/database`, or a URL whose scheme a plug-in offers.
         bucket: the name of an S3 bucket, instead of a URL.
         prefix: the prefix of all keys in the bucket.
         path: the path of a SQLite file, instead of a URL.

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections import Counter
-from typing import Annotated, Any
+from contextlib import AbstractContextManager
+from typing import Annotated
 
 import typer
 from attrs import asdict, evolve
@@ -13,11 +14,13 @@ from buquet.cli.options import flag
 from buquet.cli.output import show
 from buquet.cli.output.pauses import print_pause_notice
 from buquet.cli.session import Session, has_queue
+from buquet.client.queue import Queue
 from buquet.core import texts
 from buquet.core.records import pause_ends
 from buquet.errors import StoreNotFound
 from buquet.process.exits import FAILED
 from buquet.store.names import redacted
+from buquet.store.plugins import is_plugin_url
 from buquet.store.prices import price_of
 
 _EXPLANATIONS = {
@@ -46,10 +49,9 @@ def copy(
     Example: buquet copy sqlite:///queue.db s3://my-bucket/prefix
     """
     requests: Counter[str] = Counter()
-    options: dict[str, Any] = {"is_new": True, "on_request": lambda name: requests.update([name])}
     with (
-        evolve(session, url=source).queue(**options) as source_queue,
-        evolve(session, url=target).queue(**options) as target_queue,
+        _open(session, source, requests) as source_queue,
+        _open(session, target, requests) as target_queue,
     ):
         if not has_queue(source_queue.store):  # or a typo would pass for a backup
             raise StoreNotFound(
@@ -67,7 +69,7 @@ def copy(
     if dry_run:
         requests["put"] = report.objects if target.startswith("s3:") else 0
         document["dollars"] = price_of(requests)
-        lines.append(f"price: about ${document['dollars']:.2f} for requests on AWS")
+        lines += _price_lines(document["dollars"], source, target)
     else:
         lines.append(f"behind: {report.behind}")
     session.print_result(document, *lines)
@@ -81,3 +83,20 @@ def copy(
         show.note("The source is in use. To move it, stop its processes, and copy again.")
     if report.conflicts or report.errors:
         raise typer.Exit(FAILED)
+
+
+def _open(session: Session, url: str, s3_requests: Counter[str]) -> AbstractContextManager[Queue]:
+    """Open a queue, and count its requests if it is on S3."""
+
+    def count(request: str) -> None:
+        if url.startswith("s3:"):
+            s3_requests[request] += 1
+
+    return evolve(session, url=url).queue(is_new=True, on_request=count)
+
+
+def _price_lines(dollars: float, *urls: str) -> list[str]:
+    """Return the line with the price, unless only a plug-in's store would get requests."""
+    if not dollars and any(map(is_plugin_url, urls)):
+        return []
+    return [f"price: about ${dollars:.2f} for requests on AWS"]

@@ -81,7 +81,7 @@ def compact(session: Session) -> None:
         store = queue.store
     if not isinstance(store, SqliteStore):
         raise ConfigurationError(
-            f"Only a SQLite file can be compacted. On S3, use {hints.program()} prune."
+            f"Only a SQLite file can be compacted. On other stores, use {hints.program()} prune."
         )
     store.close()
     compact_file(store.path)

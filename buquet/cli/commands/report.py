@@ -66,7 +66,9 @@ def _report_on_matches(session: Session, queue: Queue, selector: Selector) -> di
     now = queue.now()
     wanted = selection.select(session, queue, selector.filters(now) | {"limit": selector.limit})
     batches, requests = queue.inspector.estimate_list(wanted)
-    show.announce_long_read(batches, requests, is_upper_bound=selector.limit is not None)
+    show.announce_long_read(
+        queue.store, batches, requests, is_upper_bound=selector.limit is not None
+    )
     with show.progress(batches or None) as advance:
         reports = report_on(queue.inspector.tasks(wanted, advance=advance), now)
     if any(each.lacks_tasks for each in reports.values()):

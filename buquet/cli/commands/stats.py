@@ -57,7 +57,9 @@ def count_tasks_and_show(session: Session, queue: Queue, queue_name: list[str] |
         wanted.queues,
         is_quick=False,
         can_sample_ended=not is_for_program,
-        announce_reads=lambda batches: show.announce_long_read(batches, {"get": batches}),
+        announce_reads=lambda batches: show.announce_long_read(
+            queue.store, batches, {"get": batches}
+        ),
     )
     warn_about_unknown_queues(wanted)
     if session.as_json:

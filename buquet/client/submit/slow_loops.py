@@ -52,7 +52,7 @@ def note_submit(store: Store, name: str, started_at: float) -> None:
     if is_slow and next(_findings) == 0:
         logger.warning(
             "A loop has taken %.0f s to submit %d tasks one by one, such as %s, since each submit "
-            "waits for the bucket. Pass them to submit_many, which stores 100 with one request. "
+            "waits for the store. Pass them to submit_many, which stores 100 with one request. "
             "Or call submit_on_commit in one transaction, with no other callbacks in between.",
             now - loop.started_at,
             loop.submits,
