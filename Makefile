@@ -119,6 +119,7 @@ seeds: $(READY) ## Renew the seeds that find the planted faults
 soak: $(READY) ## Kill workers at random for a minute on each store; no task may be lost
 	$(BIN)/python scripts/soak.py --seconds 60 --store sqlite
 	$(BIN)/python scripts/soak.py --seconds 60 --store seaweedfs
+	$(BIN)/python scripts/soak.py --seconds 60 --store postgres
 
 .PHONY: test-bucket
 test-bucket: $(READY) ## Test your own bucket, under a fresh prefix; URL=s3://bucket/prefix

@@ -37,6 +37,7 @@ from buquet import (  # noqa: E402 -- of this very tree, and not another that is
     connect,
 )
 from buquet.process.exits import FAILED  # noqa: E402
+from tests.support.postgres import postgres_programs, postgres_server  # noqa: E402
 from tests.support.s3_servers import ACCESS_KEY, REGION, SECRET_KEY, missing, run_seaweedfs  # noqa: E402
 
 ENDINGS = [*16 * ["complete"], "retry", "reschedule", "fail"]
@@ -324,6 +325,10 @@ def store(name: str, folder: Path) -> Iterator[dict[str, str]]:
     if name == "sqlite":
         yield dict(os.environ) | {"BUQUET_URL": f"sqlite:///{folder / 'queue.db'}"}
         return
+    if name == "postgres":
+        with postgres_server(fsync=True) as database:
+            yield dict(os.environ) | {"BUQUET_URL": database.url()}
+        return
     keys = {"AWS_ACCESS_KEY_ID": ACCESS_KEY, "AWS_SECRET_ACCESS_KEY": SECRET_KEY}
     os.environ.update(keys, AWS_REGION=REGION, AWS_EC2_METADATA_DISABLED="true")
     with run_seaweedfs(folder) as server:
@@ -335,7 +340,7 @@ def arguments() -> argparse.Namespace:
     """Read the command line."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else None)
     parser.add_argument("--seconds", type=float, default=60.0, help="for how long to disturb")
-    parser.add_argument("--store", choices=("sqlite", "seaweedfs"), default="sqlite")
+    parser.add_argument("--store", choices=("sqlite", "seaweedfs", "postgres"), default="sqlite")
     parser.add_argument("--seed", type=int, default=0, help="for another course of events")
     parser.add_argument("--lease", type=float, default=2.0, help="the lease in seconds")
     parser.add_argument(
@@ -349,6 +354,9 @@ def main() -> int:
     given = arguments()
     if given.store == "seaweedfs" and (reason := missing("weed")):
         print(f"Skipped the soak on seaweedfs. {reason}")
+        return 0
+    if given.store == "postgres" and not postgres_programs():
+        print("Skipped the soak on postgres. Install Debian's package postgresql.")
         return 0
     settings = Settings(
         seconds=given.seconds, store=given.store, seed=given.seed, lease=given.lease

@@ -15,7 +15,7 @@ import buquet
 LAZY_PACKAGES = ["buquet", "buquet.testing", "buquet.worker"]
 
 WORKER = {"buquet.worker.worker", "buquet.worker.run", "buquet.worker.scheduler"}
-FRAMEWORKS = {"boto3", "botocore", "django", "flask", "buquet.dashboard"}
+FRAMEWORKS = {"boto3", "botocore", "django", "flask", "psycopg", "buquet.dashboard"}
 TERMINAL = {"typer", "rich", "buquet.cli"}
 
 REPORT_MODULES = """

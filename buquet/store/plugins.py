@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Mapping
 from functools import cache
-from pkgutil import resolve_name
+from importlib import import_module
 from typing import TYPE_CHECKING, Any, cast
 
 from buquet.errors import ConfigurationError
@@ -19,8 +19,8 @@ GROUP = "buquet.stores"
 
 BUILT_IN_SCHEMES = ("memory", "s3", "sqlite")
 
-BUNDLED_PLUGINS = dict.fromkeys(("postgres", "postgresql"), "buquet.contrib.postgres:PostgresStore")
-"""These aren't entry points, so that an installed plug-in for the same scheme takes precedence."""
+POSTGRES_SCHEMES = ("postgres", "postgresql")
+"""buquet's plug-in for these has no entry point, so that an installed plug-in takes precedence."""
 
 _SCHEME = re.compile(r"[\w+.-]+(?=:)")
 
@@ -38,9 +38,14 @@ def is_plugin_url(url: object) -> bool:
     return bool(scheme and scheme[0] not in BUILT_IN_SCHEMES and scheme[0] in known_schemes())
 
 
+def is_plugin_store(store: Store) -> bool:
+    """Return whether a plug-in has opened a store."""
+    return isinstance(getattr(store, PLUGIN_URL_ATTRIBUTE, None), str)
+
+
 def known_schemes() -> list[str]:
     """Return the built-in schemes, and those of the plug-ins."""
-    return sorted({*BUILT_IN_SCHEMES, *BUNDLED_PLUGINS, *_entry_points().names})
+    return sorted({*BUILT_IN_SCHEMES, *POSTGRES_SCHEMES, *_entry_points().names})
 
 
 def open_plugin_store(url: str, options: Mapping[str, Any]) -> Store:
@@ -67,7 +72,7 @@ def open_plugin_store(url: str, options: Mapping[str, Any]) -> Store:
 
 def _load_opener(scheme: str) -> Callable[..., Store]:
     if scheme not in _entry_points().names:
-        return cast(Callable[..., Store], resolve_name(BUNDLED_PLUGINS[scheme]))
+        return _load_postgres_opener()
     point, *rivals = _entry_points().select(name=scheme)
     if rivals:
         packages = sorted(each.dist.name if each.dist else each.value for each in (point, *rivals))
@@ -81,4 +86,15 @@ def _load_opener(scheme: str) -> Callable[..., Store]:
         raise ConfigurationError(
             f"The plug-in for {scheme}: URLs, {point.value}, can't be imported: "
             f"{type(error).__name__}: {error}. Install it again, with its dependencies."
+        ) from error
+
+
+def _load_postgres_opener() -> Callable[..., Store]:
+    try:
+        return cast(Callable[..., Store], import_module("buquet.contrib.postgres").PostgresStore)
+    except ImportError as error:
+        reason = str(error).partition("\n")[0].rstrip(".")
+        raise ConfigurationError(
+            f"A queue in PostgreSQL needs buquet's postgres extra ({reason}). Install it with "
+            "pip install '.[postgres]' in buquet's clone, or with pip install 'psycopg[binary]'."
         ) from error

@@ -8,10 +8,24 @@ from pathlib import Path
 import pytest
 
 from scripts.soak import Settings, soak
+from tests.support.marks import heavy
+from tests.support.postgres import pgbouncer, postgres_server
 from tests.support.s3_servers import S3Server
 
 
-@pytest.mark.parametrize("store", ["sqlite", pytest.param("seaweedfs", marks=pytest.mark.heavy)])
+@pytest.fixture
+def postgres_url():
+    with postgres_server() as server:
+        yield server.url()
+
+
+@pytest.fixture
+def pgbouncer_url():
+    with postgres_server() as server, pgbouncer(server) as port:
+        yield f"postgres://postgres@127.0.0.1:{port}/postgres"
+
+
+@pytest.mark.parametrize("store", ["sqlite", *map(heavy, ["seaweedfs", "postgres", "pgbouncer"])])
 def test_no_task_is_lost_or_ends_twice_whatever_is_done_to_the_workers(
     request: pytest.FixtureRequest, tmp_path: Path, store: str
 ) -> None:
@@ -19,6 +33,8 @@ def test_no_task_is_lost_or_ends_twice_whatever_is_done_to_the_workers(
     if store == "seaweedfs":
         server: S3Server = request.getfixturevalue("seaweed")
         environment |= server.env | {"BUQUET_URL": server.url()}
+    elif store != "sqlite":
+        environment["BUQUET_URL"] = request.getfixturevalue(f"{store}_url")
 
     with pytest.MonkeyPatch.context() as patch:
         for name, value in environment.items():

@@ -1,4 +1,4 @@
-"""One scenario under each server that hosts sites, on both stores. A new host is a row of `HOSTS`.
+"""One scenario under each server that hosts sites, on each store. A new host is a row of `HOSTS`.
 
 The site submits while it is imported, and in concurrent requests. Meanwhile its processes are
 killed, and then reloaded. At the end, each submit that was answered must end exactly once.
@@ -14,6 +14,7 @@ import sys
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import closing, suppress
+from functools import partial
 from http.client import HTTPConnection, IncompleteRead
 from itertools import count
 from pathlib import Path
@@ -25,6 +26,7 @@ import pytest
 from buquet import Sweeper, Worker, connect
 from tests.docs.reading import ROOT, blocks
 from tests.support.marks import heavy
+from tests.support.postgres import postgres_server
 from tests.support.processes import REPO, await_true, is_gone
 from tests.support.s3_servers import free_ports
 
@@ -32,7 +34,7 @@ from tests.support.s3_servers import free_ports
 class Host(NamedTuple):
     command: str
     sites: tuple[str, str] = ("django", "flask")
-    """The site that it serves on SQLite, and the one on S3."""
+    """The site that it serves on SQLite and PostgreSQL, and the one on S3."""
     is_for_development: bool = False
     """If so, it reloads when a file changes, and a person restarts it after a kill."""
 
@@ -208,11 +210,18 @@ class Server:
 
 
 def hosts_and_stores():
-    """Yield all pairs. CI runs each host once: on S3 if it forks or patches the client."""
+    """Yield all pairs. CI runs a host on the servers if it forks or patches their clients."""
     for name in HOSTS:
         is_special = name.endswith(("gthread-preload", "gevent-preload", "master"))
         yield heavy(name, "sqlite") if is_special else (name, "sqlite")
         yield (name, "seaweed") if is_special else heavy(name, "seaweed")
+        yield (name, "postgres") if is_special else heavy(name, "postgres")
+
+
+@pytest.fixture(scope="module")
+def postgres():
+    with postgres_server() as server:
+        yield server
 
 
 @pytest.mark.parametrize(("name", "store"), list(hosts_and_stores()))
@@ -226,6 +235,8 @@ def test_each_acknowledged_task_finishes_once(name, store, request, tmp_path):
     if store == "seaweed":
         s3 = request.getfixturevalue(store)
         env, options = s3.env | {"BUQUET_URL": s3.url()}, {"endpoint_url": s3.endpoint}
+    elif store == "postgres":
+        env = {"BUQUET_URL": request.getfixturevalue(store).create_database()}
     env |= LIBRARIES | {"HOME": str(tmp_path)}
 
     site = host.sites[store == "seaweed"]
@@ -278,6 +289,33 @@ def test_a_view_submits_many_tasks_on_commit(name, rows, seaweed, tmp_path):
     with connect(url, endpoint_url=seaweed.endpoint) as queue:
         inputs = [queue.get(task_id).input for task_id in body.split()]
     assert inputs == [{"key": str(row)} for row in range(rows)]
+
+
+def test_a_preloaded_site_keeps_its_data_outbox_and_queue_in_postgresql(postgres, tmp_path):
+    folder = shutil.copytree(Path(__file__).with_name("shop"), tmp_path / "shop")
+    (folder / "imports").mkdir()
+    url = postgres.url()
+    database = f'postgresql", "NAME": "postgres", "USER": "postgres", "PORT": {postgres.port}'
+    site = folder / "on_django.py"
+    code = site.read_text().replace('sqlite3", "NAME": ":memory:"', database)
+    site.write_text(code.replace("django.contrib.admin", "buquet.contrib.django.outbox"))
+    env = os.environ | LIBRARIES | {"BUQUET_URL": url, "PGHOST": "127.0.0.1", "HOME": str(tmp_path)}
+    manage = partial(subprocess.run, cwd=folder, env=env, check=True, timeout=120)
+    manage([sys.executable, site, "migrate"])
+
+    with closing(Server(HOSTS["gunicorn-gthread-preload"], "django", folder, env)) as server:
+        server.start()
+        server.await_answers(2)
+        with ThreadPoolExecutor(8) as visitors:
+            answers = list(visitors.map(server.get, ["/import/20"] * 8))
+    manage([sys.executable, site, "buquet", "worker", "--burst"])
+
+    task_ids = [task_id for _, body in answers for task_id in body.split()]
+    with connect(url) as queue:
+        tasks = [queue.get(task_id) for task_id in task_ids]
+    assert [(task.status, task.attempt) for task in tasks] == [("completed", 1)] * 160
+    rows = "SELECT count(*), nextval(pg_get_serial_sequence('{0}', 'id')) - 1 FROM {0}"
+    assert postgres.run(url, rows.format("buquet_outbox")) == "0|160"
 
 
 WITH_WORKER = {

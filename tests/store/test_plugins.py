@@ -260,6 +260,35 @@ def test_the_time_is_the_servers_if_a_store_notes_it(lead):
         assert 0 <= (moment - clock.now()).total_seconds() - (lead or 0) <= 1
 
 
+def test_a_server_time_with_a_fraction_is_followed_closely():
+    clock = FakeClock()
+    store = Server(clock=clock)
+    server_time = clock.now() + timedelta(seconds=3600.9)
+
+    store.note_server_time(server_time, 0.002)
+
+    assert server_time <= store.now() <= store.latest() <= server_time + timedelta(seconds=0.004)
+
+
+@pytest.mark.parametrize("give_up_after", [1, 5, 15, 22, 60, 600])
+def test_the_last_try_ends_within_half_a_second_of_give_up_after(give_up_after):
+    clock = FakeClock()
+    store = Server(clock=clock, give_up_after=give_up_after)
+    begun = clock.monotonic()
+
+    for timeout in store.try_timeouts("get"):
+        clock.advance(timeout)
+
+    assert clock.monotonic() - begun <= give_up_after + 0.501
+
+
+@pytest.mark.parametrize("scheme", ["postgres", "postgresql"])
+def test_an_installed_plugin_takes_precedence_over_the_postgres_store(install, scheme):
+    install("own", **{scheme: f"{HERE}:BareStore"})
+
+    assert connect(f"{scheme}://host/db").store.given[0] == f"{scheme}://host/db"
+
+
 def test_tries_are_counted_and_end_with_give_up_after():
     clock = FakeClock()
     requests = []

@@ -98,7 +98,8 @@ class Connection(psycopg.Connection[Any]):
         self.pgconn.consume_input()
 
     def _is_ready(self, events: int, timeout: float) -> bool:
-        with selectors.DefaultSelector() as selector:
+        # The default, epoll, would take three more system calls for each wait.
+        with getattr(selectors, "PollSelector", selectors.DefaultSelector)() as selector:
             selector.register(self.pgconn.socket, events)
             return bool(selector.select(timeout))
 

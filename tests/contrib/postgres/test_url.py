@@ -1,0 +1,81 @@
+"""PostgreSQL URLs, and the errors that need no server."""
+
+import sys
+import traceback
+
+import pytest
+
+from buquet import ConfigurationError, StoreUnavailable, connect
+from buquet.contrib.postgres.url import parse_url
+from tests.support.ports import refusing_port
+
+
+def test_other_parameters_go_to_libpq():
+    target = parse_url("postgres://ann@db:6432/shop?sslmode=require&table=jobs.mail&options=-c%20a")
+
+    assert (target.table, target.max_connections) == ("jobs.mail", 4)
+    assert target.libpq_parameters == {
+        "user": "ann",
+        "host": "db",
+        "port": "6432",
+        "dbname": "shop",
+        "sslmode": "require",
+        "options": "-c a",
+    }
+
+
+@pytest.mark.parametrize(
+    ("written", "password"), [("a@b", "a@b"), ("a%40b%2F", "a@b/"), ("a?table=b#", "a?table=b#")]
+)
+def test_a_password_may_have_special_characters(written, password):
+    target = parse_url(f"postgresql://ann:{written}@db/shop")
+
+    assert target.libpq_parameters["password"] == password
+    assert (target.libpq_parameters["host"], target.table) == ("db", "buquet")
+
+
+@pytest.mark.parametrize(
+    "table",
+    ["", "a;DROP%20TABLE%20b", 'a"b', "a%22b", "a%0A", "a.b.c", "1a", "Mail", "{table}", "a" * 64],
+)
+def test_a_table_name_that_is_not_a_plain_identifier_is_refused(table):
+    with pytest.raises(ConfigurationError, match="Invalid table name"):
+        connect(f"postgres://db/shop?table={table}")
+
+
+@pytest.mark.parametrize(
+    ("rest", "problem"),
+    [
+        ("ann:top/hunter2@db/shop", "percent-encode"),
+        ("ann:hunter2%zz@db/shop", "percent-encode"),
+        ("ann:hunter2%ff@db/shop", "percent-encode"),
+        ("ann:hunter2@[::1/shop", "percent-encode"),
+        ("ann:hunter2@db/shop\n", "one line"),
+        ("db/shop?password=top&hunter2", "percent-encode"),
+        ("ann:hunter2@db/shop?tabel=mail", "parameter 'tabel'"),
+        ("ann:hunter2@db/shop?max_connections=1", "max_connections must"),
+    ],
+)
+def test_a_malformed_url_is_refused_without_showing_its_password(rest, problem):
+    with pytest.raises(ConfigurationError, match=problem) as caught:
+        connect(f"postgres://{rest}")
+
+    assert "hunter2" not in "".join(traceback.format_exception(caught.value))
+
+
+def test_an_unreachable_server_fails_a_submit_without_showing_the_password():
+    with refusing_port() as port:
+        queue = connect(f"postgres://ann:hunter2@127.0.0.1:{port}/shop", give_up_after=0.05)
+        with queue, pytest.raises(StoreUnavailable) as caught:
+            queue.submit("mail")
+
+    assert "hunter2" not in "".join(traceback.format_exception(caught.value))
+
+
+def test_a_missing_extra_is_named(monkeypatch):
+    for name in [each for each in sys.modules if each.startswith("buquet.contrib.postgres")]:
+        monkeypatch.delitem(sys.modules, name)
+    monkeypatch.setitem(sys.modules, "psycopg", None)
+
+    with pytest.raises(ConfigurationError, match=r"pip install '\.\[postgres\]'"):
+        connect("postgres://postgres:postgres@db/shop")
