@@ -18,9 +18,14 @@ Row = tuple[bytes, ...]
 
 CONNECT_TIMEOUT_SECONDS = 10
 
-_PRELUDE = b"SELECT extract(epoch FROM clock_timestamp()), set_config('lock_timeout', $1, true)"
-"""Reads the server's time, and limits waits for locks. The server doesn't notice that a waiting
-client has left, so behind a locked table, abandoned requests would use up all its connections."""
+_PRELUDE = b"""SELECT extract(epoch FROM clock_timestamp()),
+    set_config('lock_timeout', $1, true), set_config('enable_sort', 'off', true)"""
+"""Reads the server's time, and changes two settings for one transaction.
+
+The server doesn't notice when a waiting client leaves. Without a lock timeout, requests behind a
+locked table would use up all its connections. And if the statistics predate a backlog, the planner
+would sort the whole backlog for each page of a listing, instead of following the index.
+"""
 
 
 class Connection(psycopg.Connection[Any]):
@@ -65,7 +70,8 @@ class Connection(psycopg.Connection[Any]):
         """
         libpq = self.pgconn
         libpq.enter_pipeline_mode()
-        libpq.send_query_params(_PRELUDE, [b"%dms" % max(timeout * 800, 1)])
+        lock_timeout = 0.8 * timeout  # so that the server gives up first, with a clear outcome
+        libpq.send_query_params(_PRELUDE, [b"%dms" % max(1000 * lock_timeout, 1)])
         formats = [pq.Format.BINARY] * len(values)
         libpq.send_query_params(query.encode(), values, None, formats, pq.Format.BINARY)
         libpq.pipeline_sync()

@@ -1,6 +1,5 @@
 """The PostgreSQL store, on a real server."""
 
-import json
 import multiprocessing
 import secrets
 import traceback
@@ -22,7 +21,7 @@ from buquet import (
     connect,
 )
 from buquet.clock import SystemClock
-from buquet.contrib.postgres.store import CREATE_TABLE, LIST
+from buquet.contrib.postgres.store import CREATE_TABLE
 from buquet.store import bucket, check_deleting, open_store
 from buquet.store.check import check_races
 from buquet.testing import FakeClock
@@ -35,6 +34,8 @@ from tests.support.postgres import pgbouncer, postgres_server
 CONNECTIONS = """SELECT count(*) FROM pg_stat_activity
     WHERE application_name = 'buquet' AND datname = current_database()"""
 BLOCKED = f"{CONNECTIONS} AND wait_event_type = 'Lock'"
+OTHER_CONNECTIONS = """SELECT count(*) FROM pg_stat_activity
+    WHERE pid <> pg_backend_pid() AND datname = current_database()"""
 
 
 class Conformance(StoreConformance, ForkConformance):
@@ -165,15 +166,29 @@ def test_races_have_one_winner_in_a_serializable_database(url):
     StoreConformance().test_of_many_who_create_one_wins(store)
 
 
-def test_a_poll_reads_few_pages_however_many_tasks_have_finished(postgres, url):
+def test_a_listing_reads_only_its_page_despite_finished_tasks_and_a_sudden_backlog(postgres, url):
+    entries = (
+        "INSERT INTO buquet SELECT 'ready/' || n, '', '', now() FROM generate_series({}, {}) n"
+    )
     add_finished_tasks(postgres, url, run_one_task(postgres, url), 10_000)
+    postgres.run(
+        url, f"ALTER TABLE buquet SET (autovacuum_enabled = false); {entries.format(1, 200)}"
+    )
     postgres.run(url, "VACUUM ANALYZE buquet")
-    prepare = f"PREPARE poll AS {LIST.format(table='buquet')}"
-    explain = "EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) EXECUTE poll('ready/%', '', '1000')"
+    postgres.run(url, entries.format(201, 10_000))
 
-    [report] = json.loads(postgres.run(url, f"{prepare}; {explain}"))
+    def rows_read():
+        # A connection reports its counts when it closes, at the latest.
+        wait_until(lambda: postgres.run(url, OTHER_CONNECTIONS) == "0")
+        query = "SELECT sum(seq_tup_read + coalesce(idx_tup_fetch, 0)) FROM pg_stat_user_tables"
+        return int(postgres.run(url, query))
 
-    assert report["Plan"]["Shared Hit Blocks"] + report["Plan"]["Shared Read Blocks"] < 15
+    before = rows_read()
+    with connect(url) as queue:
+        page = queue.store.list("ready/")
+
+    assert len(page) == 1000
+    assert 1000 <= rows_read() - before < 1100
 
 
 def test_requests_are_counted(url):
