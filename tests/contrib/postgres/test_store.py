@@ -167,15 +167,13 @@ def test_races_have_one_winner_in_a_serializable_database(url):
 
 
 def test_a_listing_reads_only_its_page_despite_finished_tasks_and_a_sudden_backlog(postgres, url):
-    entries = (
-        "INSERT INTO buquet SELECT 'ready/' || n, '', '', now() FROM generate_series({}, {}) n"
-    )
+    entries = """INSERT INTO buquet SELECT 'ready/' || n, body, etag, now()
+        FROM sample, generate_series({}, {}) AS n"""
     add_finished_tasks(postgres, url, run_one_task(postgres, url), 10_000)
-    postgres.run(
-        url, f"ALTER TABLE buquet SET (autovacuum_enabled = false); {entries.format(1, 200)}"
-    )
+    postgres.run(url, "ALTER TABLE buquet SET (autovacuum_enabled = false)")
+    postgres.run(url, entries.format(1, 350))
     postgres.run(url, "VACUUM ANALYZE buquet")
-    postgres.run(url, entries.format(201, 10_000))
+    postgres.run(url, entries.format(351, 5000))
 
     def rows_read():
         # A connection reports its counts when it closes, at the latest.
