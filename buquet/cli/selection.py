@@ -11,7 +11,7 @@ from contextlib import redirect_stdout
 from datetime import datetime, timedelta
 from typing import Annotated, Any
 
-from attrs import evolve, frozen
+from attrs import evolve, fields, frozen
 
 from buquet.cli import options, reading
 from buquet.cli.options import as_typer_parser, flag, number, option, split_names
@@ -93,11 +93,12 @@ class Selector:
 
     @property
     def has_filters(self) -> bool:
-        """Whether any filter is set. `--limit` is not a filter."""
-        given = (self.task_type, self.since, self.until, self.worker, self.error, self.input)
-        lists = (self.statuses, self.queue_name, self.arguments, self.with_header)
-        has_flag = self.retrying or self.waiting
-        return has_flag or any(lists) or any(value is not None for value in given)
+        """Whether any filter is set. Every option except the ids and `--limit` is a filter."""
+        return any(
+            getattr(self, field.name) not in (field.default, [])
+            for field in fields(type(self))
+            if field.name not in ("task_ids", "limit")
+        )
 
     @property
     def sole_type_filter(self) -> str | None:

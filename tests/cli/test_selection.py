@@ -6,10 +6,12 @@ from datetime import timedelta
 from typing import Any
 
 import pytest
+from attrs import fields_dict, frozen
 from rich.cells import cell_len
 
-from buquet import PermanentError, Queue, TaskStatus, Worker, connect
+from buquet import InvalidOptions, PermanentError, Queue, TaskStatus, Worker, connect
 from buquet.cli.commands import changes
+from buquet.cli.selection import Selector
 from buquet.testing import FakeClock
 from tests.cli.terminal import on_terminal, without_colours
 from tests.docs.reading import ROOT
@@ -337,3 +339,44 @@ def test_with_header_selects_exactly_or_is_refused(cli, queue):
         assert cli("list", "--status", "pending", "--fields", "id", flag).stdout == f"{task.id}\n"
         assert cli("cancel", flag).exit_code == 0
     assert list(queue.list("pending")) == []
+
+
+def test_newly_declared_filter_counts_as_a_filter() -> None:
+    @frozen(kw_only=True)
+    class WithPriority(Selector):
+        priority: int | None = None
+
+    assert not WithPriority().has_filters
+    assert WithPriority(priority=0).has_filters
+    with pytest.raises(InvalidOptions, match="not both"):
+        WithPriority(task_ids=["8f3a"], priority=5)
+
+
+FILTER_EXAMPLES: dict[str, Any] = {
+    "statuses": [TaskStatus.FAILED],
+    "task_type": "shop.pay",
+    "queue_name": ["mail"],
+    "since": timedelta(0),
+    "until": timedelta(0),
+    "worker": "web-1",
+    "error": "",
+    "input": "card",
+    "arguments": ["order=1"],
+    "with_header": ["user=7"],
+    "retrying": True,
+    "waiting": True,
+}
+
+
+@pytest.mark.parametrize("name", sorted(fields_dict(Selector).keys() - {"task_ids", "limit"}))
+def test_every_filter_option_is_passed_to_the_queue(name: str) -> None:
+    now = FakeClock().now()
+
+    selector = Selector(**{name: FILTER_EXAMPLES[name]})
+
+    assert selector.has_filters
+    assert selector.filters(now) != Selector().filters(now)
+
+
+def test_limit_and_empty_lists_are_not_filters() -> None:
+    assert not Selector(limit=5, statuses=[], arguments=[]).has_filters
