@@ -107,7 +107,7 @@ class UnknownDependency(TaskNotFound):
     def __str__(self) -> str:
         return shortened(
             f"Can't depend on {self.task_id!r}: there is no such task in this queue. Check the "
-            "id; a task that ended long ago may have been pruned."
+            "id; a task that finished long ago may have been pruned."
         )
 
 
@@ -250,7 +250,7 @@ class WaitTimeout(BuquetError, TimeoutError):
     def __str__(self) -> str:
         number = len(self.unfinished)
         what = f"Task {self.unfinished[0]!r} has" if number == 1 else f"{number} tasks have"
-        return f"{what} not ended within {self.timeout.total_seconds():g} s."
+        return f"{what} not finished within {self.timeout.total_seconds():g} s."
 
 
 @define(slots=False, repr=False)

@@ -118,7 +118,7 @@ class Pruner:
         for status in selection.statuses:
             if not status.is_final:
                 raise InvalidOptions(
-                    f"Only tasks that have ended can be pruned, not {status} ones."
+                    f"Only tasks that have finished can be pruned, not {status} ones."
                 )
         older_than = non_negative_timedelta(older_than, "older_than")
         if older_than < MIN_PRUNE_AGE:

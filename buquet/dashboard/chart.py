@@ -13,7 +13,7 @@ CHARTED_STATUSES = ("completed", "failed", "expired")
 
 INCOMPLETE_DATA_NOTICE = (
     "Covers only the heartbeats of live workers and of those that this dashboard has seen. "
-    "Tasks that other stopped workers, sweeps or commands ended are missing."
+    "Tasks finished by other stopped workers, sweeps or commands are missing."
 )
 
 CHART_HEIGHT = 100
@@ -32,7 +32,7 @@ def chart(minutes: Sequence[Ended], *, has_stored_ends: bool) -> Markup:
         text = f"No tasks completed, failed or expired in the last {len(minutes)} minutes."
         return tag.p(text, class_="empty")
     if not most:
-        text = f"Workers report no tasks that ended in the last {len(minutes)} minutes."
+        text = f"Workers report no tasks that finished in the last {len(minutes)} minutes."
         return tag.p(f"{text} {INCOMPLETE_DATA_NOTICE}", class_="empty")
     bars = [
         tag.g(tag.title(_tooltip(minute)), _stacked_bar(minute, index * MINUTE_WIDTH, most))
@@ -50,7 +50,7 @@ def chart(minutes: Sequence[Ended], *, has_stored_ends: bool) -> Markup:
             viewBox=f"0 0 {len(minutes) * MINUTE_WIDTH} {CHART_HEIGHT}",
             preserveAspectRatio="none",
             role="img",
-            aria_label=f"Tasks ended per minute. Peak: {most:,}.",
+            aria_label=f"Tasks finished per minute. Peak: {most:,}.",
         ),
         tag.p(
             tag.span(_time_label(minutes[0])),

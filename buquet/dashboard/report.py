@@ -107,7 +107,7 @@ def _tables(view: View, reports: Mapping[str, TypeReport], chosen: Mapping[str, 
         table("Tasks by type", header, types, empty=empty, numbers=counted),
         tag.p(f"In total, {total}.") if total else None,
         note(
-            "Times cover the last attempts of ended tasks. A task meets its deadline if it "
+            "Times cover the last attempts of finished tasks. A task meets its deadline if it "
             "completes or fails. It misses it if it expires, or is pending past it."
         )
         if types

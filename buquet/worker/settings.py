@@ -67,7 +67,7 @@ def _count(most: int) -> Callable[..., None]:
 
 def _warn_of_lingering() -> None:
     logging.getLogger("buquet.worker.run").warning(
-        "This worker has reached max_tasks, and takes no task until its long ones have ended. "
+        "This worker has reached max_tasks, and takes no task until its long ones have finished. "
         "Run it with --processes, so that a new process takes over meanwhile."
     )
 

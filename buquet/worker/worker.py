@@ -385,7 +385,7 @@ class Worker(HookDecorators):
         if module := importing.get():
             raise ConfigurationError(
                 f"Module {module!r} runs its worker while it is imported, so the import would "
-                "never end. Put worker.run() below: if __name__ == '__main__':"
+                "never finish. Put worker.run() below: if __name__ == '__main__':"
             )
         if type(self._lock) is _thread.RLock:  # the worker's locks are older than any patch
             refuse_threads_patched_by("gevent")

@@ -2,7 +2,7 @@
 groups:
   - name: buquet
     rules:
-      # The tasks that have ended in the last 15 minutes. increase() alone misses those that a
+      # The tasks that have finished in the last 15 minutes. increase() alone misses those that a
       # counter already has at its first scrape, so a new counter counts in full. It is new if its
       # process is, or if the process did not report it then.
       - record: instance:buquet_tasks_expired:increase15m

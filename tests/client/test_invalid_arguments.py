@@ -83,7 +83,7 @@ def add(a: int, b: int = 1) -> int:
         (lambda queue: queue.list(5), "Unknown status 5"),
         (lambda queue: queue.list(task_type=""), "task_type is empty"),
         (lambda queue: queue.list(since=LATER, until=START), "is after until"),
-        (lambda queue: queue.prune(older_than=WEEK, status="pending"), "ended can be pruned"),
+        (lambda queue: queue.prune(older_than=WEEK, status="pending"), "finished can be pruned"),
         (lambda queue: Queue("memory:"), r"write connect\('memory:'\)"),
         (lambda queue: queue.submit("ok", ttl_seconds=-3), "must not be negative, but is -3 s"),
         (lambda queue: queue.prune(older_than=timedelta(hours=1)), "at least a day, not 1h"),

@@ -186,5 +186,6 @@ def test_chart_keeps_counts_of_stopped_workers(
 
     clock.advance(minutes=60)
     assert (
-        "Workers report no tasks that ended in the last 60 minutes" in browser.open("/queue").text
+        "Workers report no tasks that finished in the last 60 minutes"
+        in browser.open("/queue").text
     )

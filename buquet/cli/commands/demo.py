@@ -176,7 +176,7 @@ def demo(session: Session) -> None:
                 last = _run_scenes(queue, update)
             _show_sample_commands(queue, last.first_task("upload"))
     if any(last.status_counts(scene) != {scene.final_status: scene.count} for scene in SCENES):
-        show.error("Some demo tasks did not end as expected.")
+        show.error("Some demo tasks did not finish as expected.")
         raise typer.Exit(FAILED)
 
 

@@ -204,7 +204,7 @@ def wait(
                 stdout.flush()  # somebody may be waiting for each
     session.print_result(documents)
     if late := sum(not TaskStatus(each["status"]).is_final for each in documents):
-        show.note(f"Timed out: {texts.count(late, 'task has', 'tasks have')} not ended.")
+        show.note(f"Timed out: {texts.count(late, 'task has', 'tasks have')} not finished.")
     raise typer.Exit(code)
 
 

@@ -151,7 +151,7 @@ class Runner:
             return stopped(claim)
         if attempt.is_abandoned:
             logger.warning(
-                "Task %s (%s) ended after it had been abandoned: its result is dropped.",
+                "Task %s (%s) finished after it had been abandoned: its result is dropped.",
                 task.id,
                 task.name,
             )

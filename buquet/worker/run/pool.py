@@ -223,7 +223,7 @@ class Pool:
         """Claim no more tasks. The run goes on until its claims have ended."""
         self._dispatcher.stop_claiming()
         self.is_at_max_tasks = True
-        logger.info("Reached max_tasks. Taking no more tasks, and stopping when these have ended.")
+        logger.info("Reached max_tasks. Taking no more tasks, and stopping when these finish.")
         # Not at once: the last task has just started, and needs time to get anywhere.
         grace = self._settings.grace.total_seconds()
         now = self._ledger.store.clock.monotonic()

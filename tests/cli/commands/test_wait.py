@@ -46,4 +46,4 @@ def test_wait_shows_unfinished_tasks_on_timeout(cli: Cli, queue: Queue, done: li
 
     assert result.exit_code == 1
     assert result.stdout == f"{pending}\tpending\t-\n{done[0]}\tcompleted\t3\n"
-    assert result.stderr == "Timed out: 1 task has not ended.\n"
+    assert result.stderr == "Timed out: 1 task has not finished.\n"

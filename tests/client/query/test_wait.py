@@ -131,7 +131,7 @@ def test_timeout_error_lists_unfinished_tasks(world: World, timeout: float | tim
     assert isinstance(error, TimeoutError)
     assert error.unfinished == (open_.id,)
     assert error.timeout == timedelta(seconds=30)
-    assert "not ended within 30 s." in str(error)
+    assert "not finished within 30 s." in str(error)
 
 
 @pytest.mark.parametrize("timeout", [0, timedelta(0), -5])
