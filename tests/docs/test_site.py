@@ -35,6 +35,8 @@ PAGE_BY_SEARCH = {
     "transactional outbox": "django",
     "latency": "performance",
     "throughput": "performance",
+    "result backend": "concepts",
+    "multi-tenant": "limits",
 }
 INTEGRATIONS = {
     "buquet.contrib.django.backend.BuquetBackend.enqueue",
