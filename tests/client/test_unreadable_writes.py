@@ -1,4 +1,7 @@
-"""G1, G8: nothing is stored that can't be read again, whatever a caller or a handler hands over."""
+"""Nothing is stored that can't be read again, whatever a caller or a handler hands over.
+
+These tests check guarantees 1 and 8 in docs/guarantees.md.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""G8: what goes in comes out, or is refused with its path; and no damage breaks a reader."""
+"""What goes in comes out, or is refused with its path; and no damage breaks a reader.
+
+These tests check guarantee 8 in docs/guarantees.md.
+"""
 
 from __future__ import annotations
 

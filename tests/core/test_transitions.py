@@ -1,4 +1,7 @@
-"""G4 and the policies: what may become of a task from where, and what does not."""
+"""What may become of a task from where, and what does not.
+
+These tests check guarantee 4 in docs/guarantees.md, and the retry and deadline policies.
+"""
 
 from __future__ import annotations
 

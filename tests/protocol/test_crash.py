@@ -1,4 +1,7 @@
-"""G1, G2, G4: whatever dies at whatever call, no acknowledged task is lost or ends twice."""
+"""Whatever dies at whatever call, no acknowledged task is lost or ends twice.
+
+These tests check guarantees 1, 2 and 4 in docs/guarantees.md.
+"""
 
 from __future__ import annotations
 

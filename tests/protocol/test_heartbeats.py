@@ -1,4 +1,7 @@
-"""G3: what a worker said of itself last is what counts, in whatever order its words arrive."""
+"""What a worker said of itself last is what counts, in whatever order its words arrive.
+
+These tests check guarantee 3 in docs/guarantees.md.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""G2: a writer that hangs for longer than anybody would believe loses no task."""
+"""A writer that hangs for longer than anybody would believe loses no task.
+
+These tests check guarantee 2 in docs/guarantees.md.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""G3: a worker that lives keeps its tasks, and one that lost them does no harm."""
+"""A worker that lives keeps its tasks, and one that lost them does no harm.
+
+These tests check guarantee 3 in docs/guarantees.md.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""G3, G5: of several who want the same task at the same instant, one gets it."""
+"""Of several who want the same task at the same instant, one gets it.
+
+These tests check guarantees 3 and 5 in docs/guarantees.md.
+"""
 
 from __future__ import annotations
 

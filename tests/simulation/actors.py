@@ -1,4 +1,7 @@
-"""Those who take part in a run: the real queue, worker and sweeper, each in a simulated process."""
+"""Those who take part in a run: the real queue, worker and sweeper, each in a simulated process.
+
+Codes such as G4 refer to the numbered guarantees in docs/guarantees.md.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,8 @@
 Each thread of a simulated process is a greenlet. It goes on until it waits (for an answer of the
 store, an event, a time), and then the engine takes the next thing from its queue. So the real code
 runs, and the same plan gives the same run.
+
+Codes such as G4 refer to the numbered guarantees in docs/guarantees.md.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""One run of a plan: trouble, calm, and then a look at whether all has ended as it must."""
+"""One run of a plan: trouble, calm, and then a look at whether all has ended as it must.
+
+Codes such as G4 refer to the numbered guarantees in docs/guarantees.md.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The simulation finds each planted fault, and planting one leaves nothing behind."""
+"""The simulation finds each planted fault, and planting one leaves nothing behind.
+
+Codes such as G4 refer to the numbered guarantees in docs/guarantees.md.
+"""
 
 import sys
 from importlib import import_module

@@ -1,4 +1,7 @@
-"""Whatever happens in whatever order, G1 to G8 and the rules of the index hold."""
+"""Whatever happens in whatever order, G1 to G8 and the rules of the index hold.
+
+Codes such as G4 refer to the numbered guarantees in docs/guarantees.md.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Sees every write that takes effect, and says which guarantee it breaks."""
+"""Sees every write that takes effect, and says which guarantee it breaks.
+
+Codes such as G4 refer to the numbered guarantees in docs/guarantees.md.
+"""
 
 from __future__ import annotations
 

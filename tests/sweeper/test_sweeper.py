@@ -1,4 +1,7 @@
-"""G6, G7: a sweep expires what is late and takes back what is lost, and looks at nothing else."""
+"""A sweep expires what is late and takes back what is lost, and looks at nothing else.
+
+These tests check guarantees 6 and 7 in docs/guarantees.md.
+"""
 
 from __future__ import annotations
 

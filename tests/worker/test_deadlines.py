@@ -1,4 +1,7 @@
-"""G5, G6: a task starts before its deadline or not at all, whatever happens to it on the way."""
+"""A task starts before its deadline or not at all, whatever happens to it on the way.
+
+These tests check guarantees 5 and 6 in docs/guarantees.md.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""G2: workers are killed in the midst of their tasks, and every task ends."""
+"""Workers are killed in the midst of their tasks, and every task ends.
+
+These tests check guarantee 2 in docs/guarantees.md.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""G7: what a poll or a sweep costs grows with what is due now, and with nothing else."""
+"""What a poll or a sweep costs grows with what is due now, and with nothing else.
+
+These tests check guarantee 7 in docs/guarantees.md.
+"""
 
 from __future__ import annotations
 

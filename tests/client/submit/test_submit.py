@@ -1,4 +1,7 @@
-"""G1: what `submit` acknowledges is stored, and what it does not is told apart."""
+"""What `submit` acknowledges is stored, and what it does not is told apart.
+
+These tests check guarantee 1 in docs/guarantees.md.
+"""
 
 from __future__ import annotations
 

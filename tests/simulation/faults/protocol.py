@@ -1,4 +1,7 @@
-"""Planted faults of the protocol, which the main family of plans finds."""
+"""Planted faults of the protocol, which the main family of plans finds.
+
+Codes such as G4 refer to the numbered guarantees in docs/guarantees.md.
+"""
 
 import math
 from datetime import timedelta

@@ -1,4 +1,7 @@
-"""Planted faults in catching up on overdue tasks, and in recovering a dead worker's tasks early."""
+"""Planted faults in catching up on overdue tasks, and in recovering a dead worker's tasks early.
+
+Codes such as G4 refer to the numbered guarantees in docs/guarantees.md.
+"""
 
 from datetime import timedelta
 

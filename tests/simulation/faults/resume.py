@@ -1,4 +1,7 @@
-"""Planted faults that give a task the wrong progress, or none."""
+"""Planted faults that give a task the wrong progress, or none.
+
+Codes such as G4 refer to the numbered guarantees in docs/guarantees.md.
+"""
 
 from buquet.core import transitions
 from buquet.core.model import changed
