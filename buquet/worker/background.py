@@ -54,7 +54,8 @@ class Background:
         if self._outcome.done():
             self._outcome.result()
             return
-        # Only now, so that it comes before any exit handler that a startup hook has registered.
+        # Exit handlers run in reverse order. Registering this one after the startup hooks makes the
+        # worker stop before any exit handler that those hooks have registered.
         atexit.register(self._stop_and_wait)
         self._outcome.add_done_callback(self._note_end)
         threading.Thread(target=self._watch_for_exit, name="buquet-exit", daemon=True).start()
@@ -96,9 +97,10 @@ class Background:
     def _watch_for_exit(self) -> None:
         """Stop the worker as soon as the program's own threads have ended.
 
-        The exit handler may come too late. Before it, Python closes all executors and waits for
-        their work. A worker that went on meanwhile would fail each task that needs an executor.
-        The only public sign of that moment is that the thread of an idle executor ends.
+        An `atexit` handler alone would be too late. Before Python calls it, Python shuts down all
+        executors and waits for their work, and any task that needs an executor would fail in the
+        meantime. There is no public hook for that moment, so this method creates an idle executor
+        and waits for its thread to end.
         """
         executor = ThreadPoolExecutor(1, "buquet-idle")
         with suppress(RuntimeError):  # the main thread has ended already
@@ -122,7 +124,8 @@ class Background:
         try:
             self._stop_for_exit()
             self.wait()
-        except (KeyboardInterrupt, SystemExit):  # from the host's handler of a second signal
+        except (KeyboardInterrupt, SystemExit):
+            # The host program's signal handler raised this on a second signal.
             self._stop(at_once=True)
             self.wait()
 

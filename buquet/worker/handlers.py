@@ -115,7 +115,8 @@ class HandlerRegistry(Forkable):
         if found is None:
             return of_type
         found = self._defer_if_limit_conflicts(found)
-        with self.usage_lock:  # no claim may come between these two
+        # The lock keeps the scheduler from seeing the new version without the new handler.
+        with self.usage_lock:
             self.version = object()
             return self._functions.setdefault(kind, found)
 
@@ -155,7 +156,8 @@ class HandlerRegistry(Forkable):
             return handler.limit_key(limit, handler.input_of(task) if limit.per else None)
         except StoreError:
             raise
-        except (Exception, SystemExit):  # its producer lacked the code, and could not refuse it
+        except (Exception, SystemExit):
+            # A producer without the handler's code can't reject an input that has no key.
             logger.debug("Task %s has no key for limit %r.", task.id, limit.name, exc_info=True)
             return LimitKey(limit, "(no key)")
 

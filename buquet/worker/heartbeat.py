@@ -35,8 +35,9 @@ MAX_RETRY_PAUSE_SECONDS = 5.0
 command waits only briefly for the next beat."""
 
 EXTENSION_IN_LEASES = 0.75
-"""For how long after a late beat the worker extends lapsed leases. That beat may itself come a
-quarter of the default lease after an outage, so recovery is put off by one lease in all."""
+"""For how long after its own late heartbeat a worker treats its peers' lapsed leases as valid,
+measured in leases. That heartbeat may itself come a quarter of the default lease after an outage,
+so recovery is delayed by one lease in all."""
 
 MAX_EXTENDING_BEATS = 4
 """After this many of its own beats, a worker stops extending a lease that lapsed before them."""
@@ -167,7 +168,9 @@ class Heartbeat:
         )
         is_renewal = self._etag is not None
         self._etag = self._ledger.workers.write(self._record, self._etag)
-        if is_renewal:  # now, since the new lease will hide that this beat was late
+        # Compute the extension before updating the lease, which would hide that this heartbeat was
+        # late.
+        if is_renewal:
             self._extension_end = self._latest_extension_end()
         self._count_beat()
         # With a margin, since the clocks of others may be a little ahead.
@@ -180,7 +183,7 @@ class Heartbeat:
 
     def _count_beat(self) -> None:
         now = self._ledger.now()
-        # If the clock has been set back, times in its future must not stay here.
+        # `abs` lets new beats replace those that lie in the future after the clock was set back.
         if abs(now - self._recent_beats[-1]) >= self._lease.span * MIN_BEAT_GAP_IN_LEASES:
             self._recent_beats = (*self._recent_beats[1:], now)
 
@@ -227,7 +230,9 @@ class Heartbeat:
         with taking_turns(self):
             self._read_control(logging.WARNING)
 
-    @as_heartbeat  # in any thread, since the heartbeat thread may be waiting for this read
+    # This counts as a heartbeat request in any thread, because the heartbeat thread may be waiting
+    # for it.
+    @as_heartbeat
     def _read_control(self, error_level: int) -> None:
         # Counted first, since the read may miss a change that is made meanwhile.
         own_pause_changes = self._ledger.control.own_pause_changes
@@ -304,7 +309,7 @@ class Heartbeat:
 
     @property
     def _retry_pause(self) -> float:
-        """The seconds after a failed beat: few, to have several tries before the lease lapses."""
+        """The pause after a failed heartbeat. It is short, to allow several tries per lease."""
         interval = (self._lease.span / BEATS_PER_LEASE).total_seconds()
         return min(interval / 4, MAX_RETRY_PAUSE_SECONDS)
 

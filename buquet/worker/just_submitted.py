@@ -24,7 +24,8 @@ class JustSubmitted:
 
     def __init__(self, ledger: Ledger) -> None:
         self._ledger = ledger
-        latest = ledger.latest()  # first, so that an exact clock has no lead
+        # Read `latest` before `now`, so that `latest > now` is false if the clock is exact.
+        latest = ledger.latest()
         now = ledger.now()
         self._until = now.timestamp() + STORE_TIME_PRECISION_SECONDS if latest > now else 0.0
         self._polled_at = math.inf
@@ -68,7 +69,8 @@ class JustSubmitted:
         return entry.due - self._ledger.now().timestamp()
 
     def _is_due(self, entry: keys.Entry, modified: datetime) -> bool:
-        with suppress(*SINGLE_BATCH_ERRORS):  # the run that finds it due reports that
+        # A damaged batch is reported later, by the run that finds it due.
+        with suppress(*SINGLE_BATCH_ERRORS):
             found = self._ledger.read_entry(entry, modified, optimistic=True, tidy=False)
             if isinstance(found, Loaded):
                 now = self._ledger.now()

@@ -71,7 +71,8 @@ class LockFile:
         draft = path.with_suffix(".new")
         file = stack.enter_context(_open_new_file(draft))
         try:
-            # Checked only now, because an empty folder could be removed and replaced.
+            # Check the folder only after creating the file. While it was empty, the folder could
+            # have been removed and replaced.
             if not _is_private(self._folder):
                 return
             _lock(file)
@@ -150,7 +151,11 @@ def _is_private(folder: Path) -> bool:
 
 
 def _header_of(file: BinaryIO) -> bytes:
-    """Identify a file and the kernel. A copy, or a file from another machine, has no lock here."""
+    """Return a header that identifies this file and the running kernel.
+
+    A copied file, or a file from another machine, isn't locked here even if its worker is alive.
+    Its header doesn't match, so its worker isn't mistaken for dead.
+    """
     # macOS has no boot id in a file, but it has no containers that share a name either.
     kernel = socket.gethostname() if sys.platform == "darwin" else BOOT_ID_PATH.read_text("ascii")
     return f"{kernel.strip()} {os.fstat(file.fileno()).st_ino}\n".encode()

@@ -121,7 +121,8 @@ class Registration(Forkable):
 
     def _stop_observing(self) -> None:
         self._queue.reporter.running.pop(self._id, None)
-        # Without its thread, the heartbeat is overdue for good, and no task would be recovered.
+        # A heartbeat whose thread is gone always seems late. It would keep extending the leases of
+        # dead workers, and their tasks would never be recovered.
         self._queue.ledger.workers.extensions.pop(self._id, None)
         for observer in self._observers:
             with suppress(ValueError):  # a process that has forked removes them twice
@@ -137,7 +138,8 @@ class Registration(Forkable):
     def _count(self, commit: Commit) -> None:
         """Count the task changes in a commit that this worker has made."""
         signs = self._heartbeat.vital_signs
-        if commit.errors or signs.has_seen_failures:  # spares a healthy worker the time
+        # A worker that has seen no failures can skip this work.
+        if commit.errors or signs.has_seen_failures:
             signs.note_attempts(commit, self._id)
         own_events = []
         for task, revision in commit.revisions:

@@ -31,7 +31,9 @@ def signal_handlers(numbers: Iterable[int], handler: Callable[[int, Any], None])
                 _handlers.stack.append((number, signal.signal(number, handler)))
         yield
     finally:
-        if has_replaced_any:  # or they belong to the main thread, and this may be another
+        # If this block replaced nothing, it may be in another thread, and must not restore the
+        # handlers that the main thread has replaced.
+        if has_replaced_any:
             _handlers.restore(depth)
 
 

@@ -64,8 +64,9 @@ _Function = TypeVar("_Function", bound=Callable[..., Any])
 _LIFECYCLE_EVENTS = ("startup", "shutdown")
 
 in_isolated_child = threading.Event()
-"""Set in a child that runs isolated handlers. It imports the modules of its worker's program, and
-a worker that they started there would have children of its own, without end."""
+"""Set in a child process that runs isolated handlers. The child imports the same modules as its
+worker. If one of those modules could start a worker there, that worker would start children of its
+own, and so on without end."""
 
 
 class Worker(HookDecorators):
@@ -140,7 +141,8 @@ class Worker(HookDecorators):
         self._adopted: set[Handler] = set()
         self._adopted_hooks = TaskHooks()
         """The startup and shutdown hooks that come from the worker's registries."""
-        self._lock = threading.RLock()  # in immediate mode, several threads may start it at once
+        # In immediate mode, several threads may start this worker at the same time.
+        self._lock = threading.RLock()
         renew_lock_after_fork(self, threading.RLock)
         self._register_new_declarations()
         self._stop = queue.store.clock.event()
@@ -251,7 +253,8 @@ class Worker(HookDecorators):
     def _hooks_for(self, task_types: Collection[str] | None) -> TaskHooks:
         """Return the hooks for a run that serves `task_types` (None for all).
 
-        A registry's startup and shutdown hooks are left out if it has handlers, but none of these.
+        A registry's startup and shutdown hooks are left out if the registry has handlers, but the
+        run serves none of them.
         """
         hooks = self._task_hooks
         if task_types is None:
@@ -312,15 +315,21 @@ class Worker(HookDecorators):
                 if not self._stop.is_set() and self._is_running():
                     return
                 earlier.wait()
-            is_in_run = self._run_lock.locked() and os.getpid() == self._pid  # a fork copies it
-            if not is_in_run:  # a stop that no run has used was for an earlier one
+            # A forked child inherits the lock, but not the run that holds it.
+            is_in_run = self._run_lock.locked() and os.getpid() == self._pid
+            # Forget any earlier call of `stop`, or the new run would return immediately.
+            if not is_in_run:
                 self._stop.clear()
             self._background = Background(self.run, self.stop)
             with self._run_ends.under_way():
                 self._background.start(partial(self._is_running, other_than=self._run))
 
     def _is_running(self, *, other_than: Run | Drain | None = None) -> bool:
-        """Return whether a run is past its startup. A forked child inherits one that seems so."""
+        """Return whether the latest run has started up and not yet stopped.
+
+        The run `other_than` doesn't count. `start` passes the previous run, because a forked child
+        inherits its parent's run, which still seems to be running.
+        """
         run = self._run
         return run is not other_than and isinstance(run, Run) and run.is_stoppable
 
@@ -371,7 +380,8 @@ class Worker(HookDecorators):
             StoreError: if the store can't be used at the start, or, with `burst`, at any time.
         """
         if in_isolated_child.is_set() and not hosts.is_main_thread(threading.current_thread()):
-            raise SystemExit  # ends the thread in silence, even if it calls `run` in a loop
+            # SystemExit ends the thread without a traceback, even if it calls `run` in a loop.
+            raise SystemExit
         limit = evolve(self.settings, max_time=max_time).max_time or self.settings.max_time
         seconds = limit.total_seconds() if limit else math.inf
         if burst and self._has_ended_burst:
@@ -387,7 +397,9 @@ class Worker(HookDecorators):
                 f"Module {module!r} runs its worker while it is imported, so the import would "
                 "never finish. Put worker.run() below: if __name__ == '__main__':"
             )
-        if type(self._lock) is _thread.RLock:  # the worker's locks are older than any patch
+        # This is a native lock, so if gevent has patched `threading`, it did so after the worker
+        # was created. The worker's locks would then block all greenlets.
+        if type(self._lock) is _thread.RLock:
             refuse_threads_patched_by("gevent")
         is_main = threading.current_thread() is threading.main_thread()
         if not (burst or is_main or hosts.runs_threads_between_requests()):
@@ -408,7 +420,8 @@ class Worker(HookDecorators):
             try:
                 if retry_until_available(self._check_store, clock, self._stop, ends_at):
                     self.declare_schedules()
-                    # Cron would mail these for each burst, which checks when it is to prune.
+                    # Bursts skip these warnings, which cron would email after every run. A burst
+                    # checks whether the store can be pruned only when it prunes.
                     if not burst:
                         self._warn_of_versions()
                         self._warn_if_unable_to_prune()
@@ -451,7 +464,8 @@ class Worker(HookDecorators):
         with loop.collecting_submits():
             with self._running_drain_in(loop, retries=retries) as run:
                 loop.drain(self._running_drain_in, run)
-            loop.run()  # what shutdown hooks have submitted in immediate mode
+            # In immediate mode, run the tasks that the shutdown hooks have submitted.
+            loop.run()
         if raise_errors:
             for task_id, error in run.errors.items():
                 if run.ends.get(task_id) is TaskStatus.FAILED or not retries:
@@ -469,7 +483,8 @@ class Worker(HookDecorators):
                 self._run_startup_hooks_once(self.queue.immediate)
             hooks = evolve(hooks, startup=[], shutdown=[])
         with self._exclusive_run() as is_alone:
-            # Two runs with one id would take back each other's claims.
+            # A drain that overlaps another run needs its own worker id. With one id, each run would
+            # find claims in its name that it doesn't know about, and release them.
             settings = self.settings if is_alone else evolve(self.settings, id=self._new_id())
             settings = self._with_selected_types(settings)
             run = Drain(self.queue, settings, self._registry, hooks, loop=loop, retries=retries)
@@ -479,14 +494,20 @@ class Worker(HookDecorators):
                 yield run
 
     def _run_startup_hooks_once(self, immediate: ImmediateMode) -> None:
-        """In immediate mode, call each startup hook once, and defer the shutdown hooks."""
+        """In immediate mode, call each startup hook once, and defer the shutdown hooks.
+
+        A fallback worker, which is Django's or Flask's default worker, skips the hooks that one of
+        the user's own workers has already called.
+        """
         is_fallback = self._running_drain_in not in immediate.workers
         for hook in self._hooks_for(self.task_types).startup:
             was_called_elsewhere = is_fallback and hook in immediate.started
             if not (hook in self._called_startup_hooks or was_called_elsewhere):
                 if not is_fallback:
                     immediate.started.append(hook)
-                self._called_startup_hooks.append(hook)  # first, since it may submit a task
+                # Record the hook before calling it. If it submits a task, this method may run
+                # again, and would call the hook a second time.
+                self._called_startup_hooks.append(hook)
                 immediate.on_close(self._shut_down)
                 try:
                     self.queue.hooks.call(hook)
@@ -518,7 +539,11 @@ class Worker(HookDecorators):
             self._has_checked_store = True
 
     def _warn_of_missing_file(self) -> None:
-        """Warn, since a burst that cron starts in the wrong folder would find nothing for ever."""
+        """Warn if the SQLite file doesn't exist yet.
+
+        If cron starts a burst in the wrong directory, the burst creates an empty queue there, and
+        never finds any tasks.
+        """
         store = self.queue.store
         if isinstance(store, SqliteStore) and is_missing(store.path):
             logger.warning(
@@ -529,7 +554,8 @@ class Worker(HookDecorators):
 
     def _warn_of_versions(self) -> None:
         store = self.queue.store
-        if isinstance(store, S3Store) and store.has_left_delete_marker:  # in `check_store`
+        # The flag is set when `check_store` deletes its test objects from a versioned bucket.
+        if isinstance(store, S3Store) and store.has_left_delete_marker:
             logger.warning(
                 "The bucket %r keeps versions, so each task leaves old versions and delete "
                 "markers, which can slow down listings or hide tasks. Prefer a bucket without "
@@ -550,7 +576,8 @@ class Worker(HookDecorators):
     def _exclusive_run(self) -> Iterator[bool]:
         """Yield True if no other run of this worker is under way, and hold the run lock if so.
 
-        There can be another, since a handler may call `drain` during a run.
+        Runs can overlap, because a handler may call `drain`. In a forked child, the worker first
+        gets a new id and a new run lock, since the old ones belong to the parent.
         """
         if os.getpid() != self._pid:
             self.settings = evolve(self.settings, id=self._new_id())
@@ -593,7 +620,10 @@ class Worker(HookDecorators):
         return self._run
 
     def _stopping_on_signals(self) -> AbstractContextManager[None]:
-        """Stop on SIGTERM and SIGINT, and at once on a second one, if this is the main thread."""
+        """Make SIGTERM and SIGINT stop the worker within a block, if this is the main thread.
+
+        A second signal skips the grace period.
+        """
         is_main = hosts.is_main_thread(threading.current_thread())
         numbers = (
             (signal.SIGTERM, signal.SIGINT) if is_main and self.settings.handles_signals else ()
@@ -603,10 +633,13 @@ class Worker(HookDecorators):
         def on_signal(number: int, frame: object) -> None:  # noqa: ARG001 -- as signal wants it
             is_again = next(received) > 0
             if is_again and isinstance(self._run, Run) and not self._run.is_stoppable:
-                raise KeyboardInterrupt  # a hook hangs in this very thread
-            # A signal handler may interrupt code that holds a lock that stop() needs.
+                # A startup or shutdown hook is running in this thread, and `stop` can't end it.
+                raise KeyboardInterrupt
             stop = partial(self.stop, at_once=is_again)
-            _thread.start_new_thread(stop, ())  # `Thread.start` waits, which gevent forbids here
+            # A signal handler may interrupt code that holds a lock that stop() needs, so stop()
+            # gets its own thread. `Thread.start` would wait for that thread to begin, which gevent
+            # forbids in a signal handler.
+            _thread.start_new_thread(stop, ())
 
         return signal_handlers(numbers, on_signal)
 

@@ -58,7 +58,9 @@ class TaskChooser:
                 if scheduler.suspect_wait():
                     tasks = list(filterfalse(is_suspect, tasks))
         if tasks and batch.task_type.startswith(DJANGO_PREFIX):
-            registry.find(tasks[0].kind)  # it may be an alias of a paused function
+            # Import the function first. The task may name it by an alias, and a pause of the
+            # function applies only once its handler is known.
+            registry.find(tasks[0].kind)
             with self._dispatcher.scheduling() as scheduler:
                 tasks = [task for task in tasks if not _is_paused(scheduler, task)]
             tasks = [task for task in tasks if task.kind == tasks[0].kind]
@@ -74,7 +76,11 @@ class TaskChooser:
     def _choose_limit_key(
         self, tasks: Sequence[Task], ending: Sequence[Claim]
     ) -> tuple[list[Task], LimitKey]:
-        """Return the tasks of one key: preferably one that `ending` frees, or that has room."""
+        """Choose one limit key, and return its tasks and the key.
+
+        The first choice is a key whose slot is freed by `ending`, the claims that the same write
+        ends. The second choice is a key that has room.
+        """
         by_key: dict[LimitKey, list[Task]] = {}
         for task in tasks:
             limit = self._limit_key_by_task_version[task.id, task.version]
@@ -131,7 +137,10 @@ class TaskChooser:
 
 
 def _waiting_for_suspect(candidate: Candidate, pending: Sequence[Task], until: float) -> Candidate:
-    """Postpone a batch whose due tasks are all suspects, which threads would otherwise spin on."""
+    """Postpone a batch whose due tasks are all suspects that can't start yet (see `is_suspect`).
+
+    Otherwise, idle threads would read the batch over and over without claiming anything.
+    """
     others_due_at = [task.available_at.timestamp() for task in pending if not is_suspect(task)]
     not_before = max(candidate.not_before, min(until, candidate.deadline, *others_due_at))
     return candidate._replace(not_before=not_before, waits_for=WaitReason.NOT_CLAIMING)

@@ -25,12 +25,14 @@ LAZY_ENTRY_DELETE_DELAY_SECONDS = 1.0
 use a fifth of a small server's capacity."""
 
 MAX_ENTRY_DELETE_DELAY_SECONDS = 4.0
-"""The entry of a long task waits for half of the task's run time, up to this. Long tasks end far
-apart, so each would otherwise pay for a record of its own in the journal. It is shorter than the
-store's own delay, after which a poll or a claim would make the delete, and wait for it."""
+"""The longest delay before the index entry of a long task is deleted. The delay is half of the
+task's run time, up to this limit. Long tasks finish far apart, so without a delay each would pay
+for its own journal record. The limit is shorter than the store's own delay for deletes, after which
+a poll or a claim would send the delete, and have to wait for it."""
 
 MAX_DELAYED_ENTRIES = 4
-"""How many entries may wait that long. Estimated counts take them for waiting tasks."""
+"""How many entries may get that longer delay. The number is small, because estimated counts mistake
+these entries for pending tasks."""
 
 FINAL_CHORES_SECONDS = 2.0
 """For how long a stopping worker keeps starting chores. If any are left, a sweep checks the
@@ -102,7 +104,8 @@ class Chores:
         self._context.start_delete_thread(self._delete_entries)
 
     def _delete_entries(self) -> None:
-        with suppress(BuquetError):  # the next reader deletes them
+        # If this fails, the next process that reads the entries deletes them.
+        with suppress(BuquetError):
             self._context.ledger.store.flush()
 
     def finish(self) -> None:

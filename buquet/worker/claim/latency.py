@@ -29,7 +29,8 @@ def report_latency(context: ClaimContext, seconds: float, *, has_won: bool) -> N
                 scheduler.congestion.note_claim(seconds)
             return
     if seconds - _measure_cpu_wait(store.clock) * MAX_CPU_WAITS_PER_CLAIM <= slow_seconds:
-        # It must still count, or the few claims that the probe misjudges would fill the sample.
+        # Waiting for the CPU explains the delay, so record the claim as not slow. If it were left
+        # out, the few claims that the probe misjudges would fill the sample.
         seconds = slow_seconds
     with context.dispatcher.scheduling() as scheduler:
         scheduler.congestion.note_claim(seconds)

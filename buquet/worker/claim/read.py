@@ -145,7 +145,11 @@ def _read_claimable_batch(
 
 
 def _leaves_expiry(context: ClaimContext, entry: Entry) -> bool:
-    """Return whether a late batch is left to the expiry thread, which releases no unknown claim."""
+    """Return whether this thread should leave a late batch to the expiry thread.
+
+    A batch whose write has failed is an exception. It may contain a claim that this worker doesn't
+    know about, and the expiry thread wouldn't release that claim.
+    """
     has_hooks = context.is_left_to_expiry_thread(entry.task_type)
     return has_hooks and entry.batch_id not in context.batches.failed_writes
 
@@ -171,7 +175,8 @@ def _load_batch(
     context: ClaimContext, candidate: Candidate, now: datetime, *, is_alone: bool
 ) -> Loaded | None:
     """Return the batch of a candidate; None if its entry is stale, or its commit is unfinished."""
-    # Beside peers a batch may have changed, and a GET costs a twelfth of a refused PUT.
+    # Reuse the candidate's copy of the batch only while it is recent. A peer may have changed the
+    # batch, and reading it again costs a twelfth of a refused PUT.
     age = (now - candidate.modified).total_seconds()
     max_age = COMMIT_TIME_LIMIT / 2 if is_alone else ENTRY_TO_BATCH_WRITE_SECONDS
     if candidate.loaded and age < max_age:
@@ -187,7 +192,9 @@ def _load_batch(
     if found is index.EntryState.STALE:
         with context.dispatcher.scheduling() as scheduler:
             scheduler.finder.entry_dropped(candidate.entry.key)
-    else:  # for as long again as the entry has existed: its commit is slow, or was abandoned
+    else:
+        # The entry's commit is slow, or was abandoned. Wait as long as the entry has already
+        # existed, so that the reads become rarer.
         postpone(
             context,
             candidate,

@@ -48,7 +48,8 @@ def requeue_unclaimed(context: ClaimContext, batches: Sequence[ClaimedBatch]) ->
             ended.append(index.entry_of(held.batch).key)
     if not (ended or taken):
         return
-    # Under the first lock, no older state of a batch is entered after a newer one.
+    # Without the batches' lock, this thread could give the scheduler an outdated state of a batch
+    # after another thread has given it a newer state.
     with context.batches.lock, context.dispatcher.scheduling() as scheduler:
         for key in ended:  # another process may have ended the batch
             scheduler.finder.entry_dropped(key)

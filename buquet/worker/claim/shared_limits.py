@@ -88,7 +88,8 @@ class SharedLimits:
             slots = sum(each.slots for each in saved.record.holders if each.worker_id == worker_id)
             if slots < count:
                 return False
-            # A peer that saw the lapse may be about to take the slots. This makes its write fail.
+            # A peer that saw the expired lease may be about to take the slots. Rewriting the record
+            # makes that peer's conditional write fail.
             if ledger.limits.write(key, saved, evolve(saved.record, write=ledger.random_hex(12))):
                 return True
         return False

@@ -84,7 +84,9 @@ def write_result(context: ClaimContext, outcome: Outcome) -> None:
     if held is None:  # the claim is lost
         return
     held.add([outcome])
-    if not held.should_write():  # the results that it waits for may take long after all
+    # The result waits to share a write with later results. They may take long, so make sure that
+    # the poll loop wakes in time to write it.
+    if not held.should_write():
         context.dispatcher.timer.wake(held.seconds_until_flush())
     elif context.ledger.store.shares_commits:
         write_waiting_results(context)
@@ -123,7 +125,8 @@ def _begin_write(context: ClaimContext, write: Write) -> bool:
     while (outcomes := write.held.begin_write()) is None:
         if not (write.is_for_claiming and write.held.is_closed):
             return False
-        closed = write.held  # by another thread, since the read
+        # Another thread has closed the batch since it was read, so open it again.
+        closed = write.held
         write.held = context.batches.open(context, closed.loaded)
         write.held.contended_until = closed.contended_until
     write.outcomes = outcomes
@@ -207,7 +210,8 @@ def _draft(
         tasks = tasks[: (len(tasks) + 1) // 2]
     if limit and write.is_for_claiming and may_ask:
         request = LimitRequest(limit.key, limit.limit, tasks[0].kind, len(tasks), limit.value)
-        if context.limits.ask(request):  # time has passed
+        # Asking the store takes time, so start over with the current time.
+        if context.limits.ask(request):
             facts = ledger.facts(context.worker_id)
             return _draft(context, write, facts, may_claim=True, may_ask=False)
     return _Draft(write, facts, batch, ending, tasks, limit.key if limit else "")
@@ -227,7 +231,8 @@ def with_outcomes(
     def ended(task: Task) -> Task:
         outcome = by_task.get(task.id)
         if outcome is not None and outcome.claim.holds(task):
-            if outcome.claim.progress:  # saves most tasks a call
+            # Most tasks report no progress, and can skip this call.
+            if outcome.claim.progress:
                 task = transitions.with_progress(task, outcome.claim.progress)
             task = outcome.transition(task, facts)
             seconds = outcome.claim.ran_seconds
@@ -274,7 +279,9 @@ def _reserve(context: ClaimContext, drafts: Sequence[_Draft]) -> None:
         if draft.reserved.tasks:
             batch = _claim_reserved(draft, context.lease)
             taken = hints
-        else:  # new hints alone are not worth a write, and nobody reads those of an ended batch
+        else:
+            # Keep the old hints, because new hints alone are not worth a write. Nobody reads the
+            # hints of a finished batch.
             taken = "" if has_ended else batch.taken
         draft.batch = batch if taken == batch.taken else changed(batch, taken=taken)
 

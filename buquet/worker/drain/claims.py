@@ -136,16 +136,19 @@ class DrainClaims:
         if ours is None or ours.worker_id != self._worker_id or not ours.lease_id:
             return
         self._claim = Claim(ours, self._ledger.store.clock.monotonic(), limit=limit)
-        outcome = released(self._claim)  # on Ctrl-C
+        # If Ctrl-C interrupts the handler, this outcome is stored, which releases the task.
+        outcome = released(self._claim)
         try:
             outcome = run(self._claim) or outcome
         finally:
             self._store(loaded, outcome)
             self._claim = None
-            del outcome  # its traceback leads back to this frame, and the cycle would keep both
+            # The outcome may hold a traceback that refers to this frame. That cycle would keep both
+            # alive until the next garbage collection.
+            del outcome
 
     def _store(self, loaded: Loaded, outcome: Outcome) -> None:
-        """Store an outcome. Keep trying for about a minute, since the task would run again."""
+        """Store an outcome. Retry for about a minute, or the task would have to run again."""
         backoff = Backoff(self._ledger.store.clock)
         while True:
             try:
@@ -158,7 +161,11 @@ class DrainClaims:
                 self._ledger.store.clock.sleep(backoff.left())
 
     def _write_outcome(self, loaded: Loaded, outcome: Outcome) -> None:
-        """Write an outcome. It is at fault if the store refuses it, but takes the batch alone."""
+        """Write an outcome, or a failed attempt if the store refuses that outcome.
+
+        The outcome is blamed only if the store accepts the unchanged batch, and then refuses the
+        outcome a second time.
+        """
         with suppress(StoreRefused):
             return self._apply(loaded, outcome)
         loaded = self.write(loaded, lambda batch, _: changed(batch))
@@ -184,9 +191,11 @@ class DrainClaims:
         """
         ledger = self._ledger
         errors = {outcome.claim.task.id: outcome.error} if outcome and outcome.error else {}
-        # The first copy may be outdated without any race, and a pause would move a test's clock.
+        # The first retry doesn't sleep. The cached batch may simply be outdated, and sleeping would
+        # advance a test's fake clock.
         for _ in chain([0], ledger.tries(MAX_TRIES)):
-            facts = evolve(ledger.facts(self._worker_id), jitter=0.0)  # the same order in each run
+            # Without jitter, retried tasks run in the same order every time.
+            facts = evolve(ledger.facts(self._worker_id), jitter=0.0)
             new = edit(loaded.batch, facts)
             if new is loaded.batch:
                 return loaded

@@ -80,7 +80,8 @@ class Drain:
         self._registration = Registration(
             queue, settings, hooks, self.heartbeat, keeps_postponed=True
         )
-        unwatched = Watchdog(ledger.store.clock, lambda _: None)  # it is never run
+        # A drain enforces no timeouts, so no thread runs this watchdog.
+        unwatched = Watchdog(ledger.store.clock, lambda _: None)
         self._runner = Runner(
             queue, self._registry, lease, unwatched, hooks, defers_tasks_for_newer_code=False
         )
@@ -90,7 +91,8 @@ class Drain:
         self._known_types = set(self._record.queue_by_type)
         self._known_entries: set[str] = set()
         self._skipped: set[str] = set()
-        self._failed_step: Step | None = None  # it gets one more try
+        # The last step that found the store unavailable. Such a step is retried once.
+        self._failed_step: Step | None = None
         self._cache: OrderedDict[str, Loaded] = OrderedDict()
         self._commits: deque[Commit] = deque()  # any thread may add to them
         self._unplanned: dict[str, Batch] = {}
@@ -127,7 +129,9 @@ class Drain:
     # --- for the loop
 
     def poll(self) -> None:
-        """List the index up to the page with the present, and plan steps for the new entries.
+        """List the index, and plan steps for the new entries.
+
+        The listing stops after the first page that reaches future tasks.
 
         Raises:
             StoreError: if the index can't be read.
@@ -171,7 +175,8 @@ class Drain:
             if step.batch_id not in self._skipped and not self._holds_back(step):
                 self._take(step)
         except BuquetError as error:
-            if self.claims.all():  # its result is not stored
+            # A task has run, but its result could not be stored, so the drain can't continue.
+            if self.claims.all():
                 raise
             if isinstance(error, StoreUnavailable) and step != self._failed_step:
                 self._failed_step = step
@@ -222,7 +227,8 @@ class Drain:
 
     def _note_stored(self, loaded: Loaded, wakes: dependencies.BatchesToWake) -> None:
         self._keep(loaded)
-        # As in a worker's report, an unblock counts as this drain's only if no other task is due.
+        # A worker unblocks a dependent in its own name only if no other task is due. The drain does
+        # the same, so that both report the same counts.
         is_next = not self._agenda.first(self._ledger.now().timestamp())
         for batch_id, failures in wakes.items():
             if is_next and not failures:
@@ -291,7 +297,11 @@ class Drain:
     # --- a step
 
     def _holds_back(self, step: Step) -> bool:
-        """Hold back a step that needs no read to tell that it must wait. Return whether it must."""
+        """Hold a step back if it is known to have to wait, and return whether it was held back.
+
+        This reads no batch. A step waits if another thread's loop will run it, if it isn't due yet
+        in eager mode, or if a pause or a limit applies.
+        """
         is_others = self._queue.immediate and self._loop.is_other_loop(
             self._order.submitting_loop_of(step.batch_id)
         )
@@ -313,14 +323,18 @@ class Drain:
         self.heartbeat.read_own_pauses()
         if not self.heartbeat.control.paused:
             return 0.0
-        self._registry.find(kind)  # it may be an alias of a paused function
+        # Import the function first. The task may name it by an alias, and a pause of the function
+        # applies only once its handler is known.
+        self._registry.find(kind)
         return paused_until(kind, self.heartbeat.control.paused, self._registry.by_kind())
 
     def _take(self, step: Step) -> None:
         if (loaded := self._read(step)) is None:
             return
+        # A batch that is read to find its tasks isn't settled yet. Its late tasks expire when their
+        # own steps are taken.
+        is_only_read = step.listed and step.kind
         # Settling is a step of its own, since its hooks may submit a more urgent task.
-        is_only_read = step.listed and step.kind  # its tasks expire when their turn comes
         settled = loaded if is_only_read else self.claims.write(loaded, self._settle)
         task = next((each for each in loaded.batch.active if each.id == step.task_id), None)
         is_next = task and task.status is TaskStatus.PENDING and self._step_of(task) == step
@@ -338,7 +352,8 @@ class Drain:
         return found if isinstance(found, Loaded) else None
 
     def _settle(self, batch: Batch, facts: Facts) -> Batch:
-        batch = with_outcomes(batch, [], {}, facts)  # releases the claim of an unclear write
+        # Release any claim that was stored although its write seemed to fail.
+        batch = with_outcomes(batch, [], {}, facts)
         batch = self._ledger.dependencies.check(batch, facts)
         return self._ledger.settle(batch, facts, but=self._id, why_late=self._explain_expiry)
 

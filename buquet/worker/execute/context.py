@@ -195,7 +195,9 @@ def call_handler(
     def stored(value: Any) -> Output | InvalidPayload:
         try:
             return handler.stored_output(value)
-        except InvalidPayload as error:  # the work is done, and middleware must not undo it
+        except InvalidPayload as error:
+            # Return the error instead of raising it. The handler has done its work, and an
+            # exception could make middleware roll that work back.
             return error
 
     def call() -> Output | InvalidPayload:
@@ -225,7 +227,8 @@ def call_handler(
             )
         return stored(None) if output is None else output  # middleware may swallow an exception
 
-    # In a copy, since the caller's context lives on with an error, and must not keep the claim.
+    # Run in a copy of the context. A stored error keeps the caller's context alive, and that
+    # context must not keep the claim in memory too.
     output = copy_context().run(call)
     if isinstance(output, InvalidPayload):
         raise PermanentError(str(output)) from output

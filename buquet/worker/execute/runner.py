@@ -86,7 +86,8 @@ class Runner:
             return _error_outcome(claim, retry, error)
 
     def _prepare_and_attempt(self, claim: Claim) -> Outcome | None:
-        try:  # first, since reading a large input may take beyond the deadline
+        try:
+            # Load the input before checking the deadline, which may pass during a long read.
             task = claim.task = self._queue.ledger.payloads.fill(claim.task)
         except StoreUnavailable as error:
             logger.warning("Task %s has to wait for its input: %s", claim.task.id, error)
@@ -97,7 +98,8 @@ class Runner:
         children = self._children
         if children is None or not handler.options.get("isolate"):
             return self._attempt(claim, handler)
-        try:  # first, since starting a child may take beyond the deadline
+        try:
+            # Get a child before checking the deadline, which may pass while the child starts.
             child = children.take(
                 lambda: claim.cancel_requested or task.is_expired_at(self._queue.ledger.latest())
             )
@@ -115,7 +117,8 @@ class Runner:
         task = claim.task
         latest = self._queue.ledger.latest()
         self._on_prepared(task, latest)
-        if claim.cancel_requested:  # a release cancels it, and gives back the attempt
+        # Releasing a task with a cancel request cancels it, without counting an attempt.
+        if claim.cancel_requested:
             claim.ran_seconds = 0.0
             return Outcome(claim, transitions.release)
         if task.expires_at and task.is_expired_at(latest):
@@ -145,7 +148,8 @@ class Runner:
         exit_if_forked(self._pid, problem)
         if problem is not None and is_ctrl_c(problem):
             raise problem
-        if claim.ran_seconds is None:  # its input or a middleware has failed
+        # The handler was never called, because its input or a middleware has failed.
+        if claim.ran_seconds is None:
             claim.ran_seconds = seconds
         if isinstance(problem, ChildKilledOnShutdown):
             return stopped(claim)
@@ -176,7 +180,8 @@ class Runner:
             finally:
                 self._watchdog.disarm(attempt)
         except BaseException as error:  # noqa: BLE001 -- SystemExit is the handler's failure too
-            # Again, for a timeout that arrived just after the handler had ended.
+            # Disarm again, because a `TaskTimeout` that arrives just after the handler has returned
+            # interrupts the first call of `disarm`.
             self._watchdog.disarm(attempt)
             return error
 

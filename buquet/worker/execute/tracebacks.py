@@ -161,7 +161,8 @@ def traceback_of(error: BaseException) -> str:
     kind = type(error)
     module = "" if kind.__module__ == "builtins" else f"{kind.__module__}."
     causes = list(_causes(error)) if frames else []
-    del causes[MAX_CAUSES - 1 : -1]  # the root cause says most
+    # Keep the nearest causes and the root cause, which is the most informative.
+    del causes[MAX_CAUSES - 1 : -1]
     parts = [
         (_user_frames(cause), f"{summary(cause)[:MAX_CAUSE_CHARS]}\n\n{link}\n\n")
         for cause, link in reversed(causes)
@@ -258,7 +259,8 @@ def _causes(error: BaseException) -> Iterator[tuple[BaseException, str]]:
     """Yield an error's causes, nearest first, each with the traceback line that links it."""
     found = [error]
     seen = {id(error)}
-    for effect in found:  # it grows meanwhile
+    # The loop appends to `found`, which makes this a breadth-first search.
+    for effect in found:
         links: list[tuple[BaseException | None, str]] = [
             (member, _GROUP_MEMBER_SEPARATOR) for member in exception_group_members(effect)
         ]

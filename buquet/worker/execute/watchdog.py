@@ -130,7 +130,8 @@ class Watchdog:
         for call in abandoned:
             self._abandon(call, now)
         with self._lock:
-            # A future check stays even if its call is over, so short calls need no wake-up.
+            # Keep a planned check even if its call has returned. Later calls have later deadlines,
+            # so `arm` usually doesn't need to wake this thread.
             if self._next_check <= now:
                 self._next_check = min((each.deadline for each in self._calls), default=math.inf)
             return max(self._next_check - now, 0)
@@ -141,7 +142,8 @@ class Watchdog:
         except RuntimeError:
             logger.exception("The thread that is stuck with %s can't be replaced yet.", call)
             with self._lock:
-                # A thread that has returned meanwhile may have seen the flag, and ended.
+                # If the call has returned meanwhile, its thread may have seen `is_abandoned` and
+                # exited, so the flag must stay set. Otherwise, the thread can carry on.
                 call.is_abandoned = call.is_over
                 call.deadline = now + REPLACE_THREAD_RETRY_SECONDS
                 self._calls.add(call)

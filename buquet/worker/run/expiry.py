@@ -90,8 +90,10 @@ class Expiry:
         with self._dispatcher.scheduling() as scheduler:
             scheduler.congestion.note_expiries(durations)
             is_limited = scheduler.congestion.expiry_window() is not None
-        if not is_limited:  # otherwise there would be a delete for every few batches
-            self._start_deletes()  # so that the next worker in line need not read them
+        # While expiry is throttled, this would send a delete for every few batches.
+        if not is_limited:
+            # Delete the old entries now, so that the next worker in line needn't read them.
+            self._start_deletes()
 
     def _expire_in_window(self, batch_count: int, listed: ListedEntry) -> float | None:
         """Expire the late tasks of an entry, and return how many seconds that took.

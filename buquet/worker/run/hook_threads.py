@@ -26,8 +26,10 @@ class HookThreads:
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._tasks: deque[Sequence[Call]] = deque()
-        self._expected_tasks = 0  # from the writes in progress
-        self._begun_at: dict[object, float] = {}  # of the busy threads
+        # The number of tasks that writes in progress are about to add.
+        self._expected_tasks = 0
+        # When each busy thread began the calls of its current task.
+        self._begun_at: dict[object, float] = {}
         self._is_limiting = True
         self._is_closed = False
         lock = threading.RLock()

@@ -65,7 +65,9 @@ class Outlook:
         control = ledger.control.read()
         self._paused.update(control.paused)
         with self._context.dispatcher.scheduling() as scheduler:
-            scheduler.pauses_read(())  # its verdict on a paused task would hide that of a rate
+            # Clear the scheduler's pauses, or its verdict for a paused task would hide when the
+            # task's rate allows a start. `_opens_at` applies the pauses instead.
+            scheduler.pauses_read(())
         soonest = self._next_planning(at) if control.has_schedules else math.inf
         for listed in ledger.entries():
             if soonest <= max(at.timestamp(), listed.entry.minute * 60):
@@ -81,7 +83,8 @@ class Outlook:
         soonest = math.inf
         for schedule in self._schedules:
             after = schedule.planned_until
-            if not schedule.to_plan(now, now):  # a missed run that it skips is never planned
+            # No missed run is left to plan, so look for the next run after the present.
+            if not schedule.to_plan(now, now):
                 after = max(after, now)
             if run_at := schedule.next_run(after):
                 soonest = min(soonest, (run_at - PLANNING_LEAD).timestamp())
@@ -110,7 +113,8 @@ class Outlook:
         ledger = self._context.ledger
         facts = ledger.facts()
         leases = ledger.workers.leases(batch, facts.now)
-        # A batch that can't start is read, and its lost tasks recovered, only for a deadline.
+        # If its tasks can't start, a burst reads this batch only at its deadline. The tasks of dead
+        # workers are not recovered before then.
         read_at = listed.entry.expires or math.inf
         moments = []
         for task in batch.active:
@@ -120,13 +124,14 @@ class Outlook:
             else:
                 lost_at = index.claim_expires_at(task, leases).timestamp()
                 moments.append(max(lost_at, min(opens_at, read_at)))
-        # As in the key of an entry, by which a burst knows of a deadline.
+        # Round deadlines up to a second, because a burst learns of them from index keys, which do
+        # the same.
         moments += [
             math.ceil(task.expires_at.timestamp())
             for task in batch.unfinished
             if task.expires_at and task.status is TaskStatus.PENDING
         ]
-        # Whoever has ended its dependencies may have died before unblocking it.
+        # The process that finished the batch's dependencies may have died before unblocking it.
         if listed.entry.is_waiting and ledger.dependencies.check(batch, facts) is not batch:
             moments.append((listed.modified + DEPENDENCY_RECHECK_INTERVAL).timestamp())
         return min(moments, default=math.inf)

@@ -116,7 +116,10 @@ class Poller:
         return plan._replace(wake_at=min(plan.wake_at, wake_at))
 
     def _peek_and_plan(self) -> PollPlan:
-        """Return the scheduler's plan. A due peek comes first, which saves a round of the loop."""
+        """Make a peek (a listing of the newest entries) if one is due, and return the next plan.
+
+        Peeking before planning saves a round of the poll loop.
+        """
         with self._dispatcher.scheduling() as scheduler:
             plan = scheduler.plan()
         # Threads may be waiting for a refill. It runs in the background, so the peek follows soon.

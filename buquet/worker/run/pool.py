@@ -195,7 +195,9 @@ class Pool:
             self._threads.note_abandoned_thread_ended()
             return False
         self._finish(outcome)
-        del outcome  # its traceback leads back to this frame, and the cycle would keep both
+        # The outcome may hold a traceback that refers to this frame. That cycle would keep both
+        # alive until the next garbage collection.
+        del outcome
         if self.is_at_max_tasks:  # the poll loop ends the run after its last claim
             self._dispatcher.timer.wake()
         return True
@@ -217,14 +219,17 @@ class Pool:
                 task.name,
                 task.lost_count,
             )
-            self._dispatcher.timer.wake()  # the poll loop wakes the other threads after the hold
+            # Other tasks are held back for a suspect's first seconds. The poll loop must plan to
+            # wake the other threads afterwards.
+            self._dispatcher.timer.wake()
 
     def _reach_max_tasks(self) -> None:
         """Claim no more tasks. The run goes on until its claims have ended."""
         self._dispatcher.stop_claiming()
         self.is_at_max_tasks = True
         logger.info("Reached max_tasks. Taking no more tasks, and stopping when these finish.")
-        # Not at once: the last task has just started, and needs time to get anywhere.
+        # Handlers are asked to stop only after the grace period, because the last task has just
+        # started, and needs time to make progress.
         grace = self._settings.grace.total_seconds()
         now = self._ledger.store.clock.monotonic()
         self._handlers_give_up_at = now + grace
@@ -241,14 +246,18 @@ class Pool:
     def _finish(self, outcome: Outcome) -> None:
         if outcome.claim.has_changed_pauses:
             self._ledger.control.note_own_pause_change()
-        self._heartbeat.read_own_pauses()  # first, since the write of a result claims more tasks
+        # Read any pause that the handler has made now, because storing the result also claims more
+        # tasks.
+        self._heartbeat.read_own_pauses()
         if not is_suspect(outcome.claim.task):
-            self._dispatcher.end_attempt(outcome.claim)  # first: the write claims for this thread
+            # End the attempt first, so that the write can claim a task for this thread.
+            self._dispatcher.end_attempt(outcome.claim)
             self._claims.finish(outcome)
             return
         try:
             self._claims.finish(outcome)
-        finally:  # other tasks may start only now
+        finally:
+            # Tasks that wait for a suspect may start only after the write of its result.
             self._dispatcher.end_attempt(outcome.claim)
             self._dispatcher.timer.wake()
 

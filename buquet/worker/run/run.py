@@ -204,7 +204,8 @@ class Run:
 
         def should_stop() -> bool:
             is_over = not self.dispatcher.seconds_left()
-            # A task that `max_tasks` cut off might be cut off by every later run too.
+            # After `max_tasks`, wait for the running tasks. If one were interrupted instead, every
+            # later run might interrupt it too.
             has_done_enough = self.pool.is_at_max_tasks and not self.claims.all()
             return stop.is_set() or is_over or has_done_enough or self.threads.error is not None
 
@@ -212,7 +213,8 @@ class Run:
             self._children.check(should_stop)
             clock = self._ledger.store.clock
             retry_until_available(self.heartbeat.beat, clock, stop, self._ends_at)
-            if isinstance(self._ledger.store, SqlStore):  # this worker may never sweep
+            # Sweeps also add this index, but this worker may never sweep.
+            if isinstance(self._ledger.store, SqlStore):
                 self._ledger.store.add_time_index()
 
         burst = Burst(self._queue, self._context, self.poller, self.registration)
@@ -235,7 +237,8 @@ class Run:
                 self.is_stoppable = False
             if self.threads.error is not None:
                 raise self.threads.error
-            if self._burst or self._ends_at < math.inf:  # before a shutdown hook closes the store
+            # The report reads the store, so make it before a shutdown hook can close the store.
+            if self._burst or self._ends_at < math.inf:
                 is_stopped = should_stop() if self._burst else stop.is_set()
                 return burst.report(
                     is_stopped=is_stopped, has_done_enough=self.pool.is_at_max_tasks
@@ -329,7 +332,9 @@ def retry_until_available(
                 raise
             logger.warning("The worker can't start yet, and will try again: %s", error)
             if stop.wait(STORE_RETRY_SECONDS) and ends_at < math.inf:
-                raise  # a supervisor's time is up before its processes' time
+                # A supervisor reaches its time limit before its processes do, and stops them.
+                # Report the outage, as if this process had reached its own limit.
+                raise
         else:
             return True
     return False

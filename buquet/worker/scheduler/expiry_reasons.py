@@ -48,7 +48,9 @@ class ExpiryReasons:
         is_unused = limit and not (self._grants.knows(limit) or self._rules.local_limit(task.kind))
         if reason in LIMIT_REASONS:
             held_back_kinds: tuple[str, ...] = (task.kind,)
-        elif is_unused:  # other keys of its kind tell nothing
+        elif is_unused:
+            # This worker hasn't used the task's limit key. That other keys of the same kind were
+            # full doesn't explain why this task is late.
             held_back_kinds = ()
         else:
             held_back_kinds = self.held_back_kinds()

@@ -56,7 +56,9 @@ class Reference:
         for module, variable in self.variables:
             with suppress(ImportError, AttributeError):
                 found = getattr(importlib.import_module(module), variable)
-                if name_of(found) == self.name:  # not a placeholder that a main block replaces
+                # The child doesn't run the script's main block, so the variable may still hold a
+                # placeholder that the main block replaces.
+                if name_of(found) == self.name:
                     return found
         found = try_loads(self.pickled)
         if name_of(found) != self.name:
@@ -172,7 +174,9 @@ class Blueprint:
         """Describe a worker whose handlers of these types are isolated."""
         factory = settings.factory
         handlers = parts.handlers.handlers
-        is_loaded = not settings.handles_signals  # by the command line, whose factory does the same
+        # Only the command line turns `handles_signals` off. It has loaded the worker, and its
+        # factory loads the worker again in the child.
+        is_loaded = not settings.handles_signals
         return cls(
             argv=sys.argv,
             folder=folder,
@@ -197,7 +201,8 @@ def _globals_holding(value: object) -> tuple[tuple[str, str], ...]:
     return tuple(
         (name, variable)
         for name, module in sys.modules.copy().items()
-        if type(module) is ModuleType  # a look at a lazy one would import it
+        # Skip lazy modules, because inspecting them would import them.
+        if type(module) is ModuleType
         for variable, held in vars(module).copy().items()
         if held is value
     )

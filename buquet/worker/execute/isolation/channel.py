@@ -93,7 +93,9 @@ class Channel:
                     del self._unsent[: self._socket.send(self._unsent, NO_SIGPIPE)]
             except TimeoutError:
                 return False
-            except OSError:  # `receive` reports it, after what the other end has still sent
+            except OSError:
+                # The connection is broken. `receive` reports that, after it has returned the
+                # messages that the other end has already sent.
                 self._unsent.clear()
         return True
 

@@ -54,7 +54,7 @@ waits meanwhile."""
 CHILD_SHUTDOWN_HOOKS_SECONDS = 3.0
 """How long idle children have for their shutdown hooks when the worker stops."""
 
-# The path comes first, since buquet itself may be found only there.
+# The child sets `sys.path` before importing buquet, which may not be on the default path.
 _CHILD_PROGRAM = (
     "import sys; sys.path[:] = sys.argv[2:]; from buquet.process.isolated import main; main()"
 )
@@ -150,7 +150,8 @@ class Child:
         # An interrupt may have struck inside a library, and left it in any state.
         if was_interrupted or finished.has_leftover_processes:
             self.stop(REPLACED_CHILD_EXIT_SECONDS)
-        if was_interrupted and not attempt.is_interrupted:  # even if it caught the cancel
+        # The interrupt was a cancellation, not a timeout. It counts even if the handler caught it.
+        if was_interrupted and not attempt.is_interrupted:
             raise CancelledError(attempt.claim.task.id)
         if finished.failure is not None:
             raise finished.failure.rebuild(handler)
@@ -193,7 +194,8 @@ class Child:
         self._channel.flush()
         was_dead = self._process.poll() is not None
         message = self._channel.receive()
-        if message is None and was_dead:  # a process that it forked keeps the socket open
+        # Don't wait for the socket to close: a process that the child forked may keep it open.
+        if message is None and was_dead:
             raise EOFError
         if isinstance(message, LogMessage):
             message.emit()
@@ -284,7 +286,8 @@ class ChildPool(AbstractContextManager["ChildPool"]):
         handlers = parts.handlers.handlers
         served = [handlers[name] for name in settings.task_types or handlers if name in handlers]
         isolated = sorted({each.task_type for each in served if each.options.get("isolate")})
-        # Made on demand, since a function of `django.tasks` is unknown until a task names it.
+        # The blueprint may be needed even if no handler is isolated yet, because a function of
+        # `django.tasks` is unknown until a task names it. It is then built on first use.
         self._blueprint = cache(partial(Blueprint.of, parts, settings, isolated, current_folder()))
         self._has_isolated_handlers = bool(isolated)
         if isolated:

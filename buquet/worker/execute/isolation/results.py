@@ -75,7 +75,8 @@ class ErrorClass:
             return found
         name = f"{self.module}.{self.qualname}"
         listed = _retry_classes_named(name, handler)
-        # A child lacks the options that a main block gives, so then the name has to do.
+        # If a script's main block sets `retry_on` or `give_up_on`, the child lacks those options
+        # and reports no matches. In that case, use the first class with the right name.
         if same := next(compress(listed, self.retry_class_matches or [True]), None):
             return same
         bases = [each.find(handler) for each in self.bases]
@@ -166,7 +167,8 @@ def _attributes(error: BaseException) -> dict[str, Any]:
     """Return an error's attributes, including `__slots__` and a `RescheduleError`'s fields."""
     names = [name for name, _ in inspect.getmembers(type(error), inspect.ismemberdescriptor)]
     held = {name: value for name in names if (value := getattr(error, name, None)) is not None}
-    if isinstance(error, RescheduleError):  # None too, or a class made anew would lack the field
+    # Include fields that are None too, or the error that the worker rebuilds would lack them.
+    if isinstance(error, RescheduleError):
         held |= {name: getattr(error, name, None) for name in fields_dict(RescheduleError)}
     if isinstance(error, AttributeError):
         held.pop("obj", None)  # pickling it could run a query, or copy gigabytes

@@ -100,7 +100,8 @@ class Lane:
     def add_cut(self, tenant: str, position: EntrySortKey, *, max_cuts: int) -> None:
         """Record that a tenant's entries may be missing from a position on."""
         self.cuts[tenant] = min(self.cuts.get(tenant, position), position)
-        if len(self.cuts) > max_cuts:  # or a worker that reads nothing would collect them
+        # Merge the cuts, or they would pile up in a worker that never refills this lane.
+        if len(self.cuts) > max_cuts:
             self.cuts = {ALL_TENANTS: min(self.cuts.values())}
 
     def begin_refill(self) -> None:

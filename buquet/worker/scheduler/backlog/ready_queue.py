@@ -78,7 +78,8 @@ class ReadyQueue:
     # The expected seconds until all assessed tasks have a thread, and have passed each limit.
     _pool_wait: float = 0.0
     _limit_waits: defaultdict[str, float] = field(factory=lambda: defaultdict(float))
-    _unassessed_backlog: Sequence[Candidate] = ()  # a backlog whose wait no deadline has needed yet
+    # A backlog without deadlines. Its expected wait is added up when a deadline first needs it.
+    _unassessed_backlog: Sequence[Candidate] = ()
     # The due time reached in this worker's share, by priority and tenant: now, and 1 and 2
     # listings ago.
     _reached_due_times: list[dict[tuple[int, str], float]] = field(factory=lambda: [{}, {}, {}])
@@ -245,8 +246,9 @@ class ReadyQueue:
         age = candidate.due
         deadline = candidate.deadline
         if tier != OWN:
-            # Several workers go for these. In the same order, they would read and claim the same
-            # batches, so each has an order of its own within a minute.
+            # Several workers may choose this batch. If they all used the same order, they would
+            # race for the same batches, so each worker shuffles the batches that are due in one
+            # minute.
             chance = crc32(f"{entry.batch_id}{self._salt}".encode()) * (self._salt | 1) % 997 / 997
             age = age // 60 + chance
             deferral = 0 if tier == OVERTAKEN else deadline - now + DEADLINE_RISK_MARGIN_SECONDS
@@ -355,7 +357,8 @@ class ReadyQueue:
 def _is_same_backlog(urgent_batch: Candidate, oldest_batch: Candidate, now: float) -> bool:
     """Return whether a batch at risk is in the older half of the oldest batch's own backlog.
 
-    A backlog with deadlines may run in their order. It has its threads all the same.
+    Such a batch counts as old for `OldTaskQuota`. A backlog with deadlines may run in order of
+    deadline instead of age, and is still using its share of the threads.
     """
     is_alike = urgent_batch.kind == oldest_batch.kind and urgent_batch.tenant == oldest_batch.tenant
     if not is_alike or oldest_batch.deadline == math.inf:

@@ -65,7 +65,8 @@ class _Standing:
         Beside many busy tenants, one claim is enough to lose every turn. So a report of an hour
         does not count against its tenant's mails.
         """
-        # A new tenant's claims are reads, and a second would give it two first turns.
+        # A new tenant has no claims yet, only reads in progress. They always count, or a second
+        # read would give the tenant two first turns.
         return self.claims if self.is_new or self.claims_by_kind.get(kind) else 0
 
 
@@ -129,10 +130,10 @@ class RoundRobin:
         return min(plain_place, rival, key=self._sort_key).item
 
     def _waive_lone_claim(self, place: _Place) -> _Place:
-        """Ignore a tenant's only claim, so that one hanging task doesn't delay all its others.
+        """Ignore a tenant's only claim, so that one hanging task doesn't delay its other tasks.
 
-        That holds only while no tenant has several claims. Otherwise each tenant with long tasks
-        would come to have two threads, and a few of them would have all.
+        This applies only while no tenant has several claims. Otherwise, each tenant with long tasks
+        would end up with two threads, and a few such tenants would occupy all threads.
         """
         if self._tenants_with_several_claims or self._threads < MIN_THREADS_TO_WAIVE_A_CLAIM:
             return place
@@ -171,17 +172,18 @@ class RoundRobin:
         return runtimes.get((priority, kind), self._virtual_times.get(priority, 0.0))
 
     def _order_among_new_tenants(self, item: HeapItem) -> tuple[float, ...]:
-        """Put the new tenants of this worker's share first, oldest first.
+        """Return a sort key that puts the new tenants of this worker's share first, oldest first.
 
-        Their shares go by the tenant's digest, as those of batches go by their ids. A tenant with a
-        batch in each share would otherwise take a first turn in each worker, while other tenants
-        wait for their first.
+        Workers divide tenants by their digests, in the same way that they divide batches by their
+        ids. Otherwise, a tenant with a batch in every worker's share would get a first turn in
+        every worker, while other tenants still wait for theirs.
         """
         candidate = item.candidate
         if self._roster.fleet_position(candidate.entry.task_type).owns(candidate.tenant):
             return -math.inf, candidate.due
-        # Of the others, the newest go first: their owners have probably served the older ones.
-        # Those that came together go as their batches would, in an order that differs from peers'.
+        # Among the tenants in peers' shares, the newest go first, because those peers have probably
+        # served the older tenants. Tenants that arrived together follow the order of their batches,
+        # which differs from worker to worker.
         return -(candidate.due // TOGETHER_SECONDS), item.rank, item.age
 
     # --- batches
@@ -247,7 +249,9 @@ class RoundRobin:
         had_several_claims = standing.claims > 1
         standing.claims += count
         standing.claims_by_kind[kind] += count
-        if tenant:  # tasks without `fair` often have several, and would end the waiver for all
+        # Tasks without `fair` don't count. They often have several claims, which would turn off
+        # `_waive_lone_claim` for all tenants.
+        if tenant:
             self._tenants_with_several_claims += (standing.claims > 1) - had_several_claims
             self._line_up_in_all_lanes(tenant)
 
@@ -286,8 +290,9 @@ class RoundRobin:
         Its other kinds pay too, or it would get a share for each kind. But they pay no more than
         for an attempt of their own.
         """
-        # Its credit was bounded while the task ran. So is the charge, or a mail that has hung for
-        # an hour would leave a debt, although the other tenants have had that hour too.
+        # The tenant could be owed at most MAX_LAG_SECONDS while the task ran, so the charge has the
+        # same bound. Otherwise, a task that hung for an hour would leave its tenant in debt,
+        # although the other tenants were served during that hour too.
         cost = min(seconds, MAX_LAG_SECONDS)
         last_costs = self._standings[tenant].last_costs
         last_costs[priority, kind] = cost

@@ -119,7 +119,8 @@ class Table:
         row = self._classify(candidate, now)
         if row is None or self.dropped_until.get(entry.key, 0) > now:
             return None
-        # Most lanes of a limit key last for one read, so they get a record only when arranged.
+        # Most lanes of a limit key last for only one read, so don't create a `Lane` for them here.
+        # `arrange` creates it if the lane is still needed.
         lane = self.lanes.get(row.lane) if row.lane.limit else self.lanes[row.lane]
         is_cut_off = lane and lane.cuts and lane.hides(row.candidate)
         if was_known or not is_cut_off or row.lane is WAITING:
@@ -191,7 +192,8 @@ class Table:
         """Put the candidates with deadlines in a range last within their priorities."""
         for candidate in self._queue.demote(since, until, now):
             lane = self.lanes.get(self.rows[candidate.entry.key].lane)
-            # Most are never read, so a lane that counted only reads would be refilled too late.
+            # Most demoted batches are never read, so count them as read now. Otherwise, the lane
+            # would be refilled too late.
             if lane and lane.cuts:
                 lane.count_read(candidate.tenant)
 
@@ -413,7 +415,8 @@ class Table:
             candidate = row.candidate
             # An entry that still shows a past deadline would be read again after each listing.
             if candidate.is_unread or (candidate.entry.expires or math.inf) > now:
-                # With a deadline it may be at risk, and go before the older ones of its key.
+                # A batch with a deadline may go before older batches of its limit key, so the waits
+                # are added up separately for each `ttl_class`.
                 line = f"{candidate.limit} {ttl_class(candidate)}"
                 needed_at[row] = min(row.ready_at + seconds_ahead[line], candidate.deadline)
                 seconds_ahead[line] += self._rules.occupied_seconds(candidate).limit
@@ -445,7 +448,8 @@ class Table:
         until = position_before(0.0)
         for lane_key in lane_keys:
             lane = self.lanes[lane_key]
-            # Only peers change what is kept.
+            # Only peers can make the candidates in memory outdated. Without peers, there is no need
+            # to list the front of the lane again.
             front = lane.first_position if self._roster.peers else None
             since = min(since, lane.cut or end, front or end)
             until = max(until, end if lane.cuts else lane.last_position or end)
@@ -477,8 +481,9 @@ class Table:
                 self.remove(key)
                 self.limits_of_cut_entries.pop(key, None)
 
-    # --- A listing does not show that an entry is taken. Each claim names those that its worker
-    # knows of, so that one read spares the next worker all the others.
+    # --- Claim hints. A listing doesn't show that a batch is fully claimed. Each claim therefore
+    # stores hashes of the fully claimed entries that its worker knows of, so that a peer who reads
+    # this batch can skip the others.
 
     def note_claim(self, key: str, tasks: int) -> None:
         """Record a claim of `tasks` tasks. If that is the whole batch, tell peers to skip it."""
@@ -520,7 +525,7 @@ class Table:
 
 
 def _reads_until_refill(candidate_count: int, own_count: int) -> int:
-    # Before the worker's share runs out: peers have taken much of the rest by then.
+    # Refill before this worker's share runs out. By then, peers have claimed much of the rest.
     reads = min(max(own_count, LISTING_COST_IN_READS), candidate_count)
     return math.ceil(reads * 0.75)
 

@@ -58,7 +58,8 @@ class OldTaskQuota:
             return True
         use = self._thread_use(oldest_batch.kind, oldest_batch.entry.priority)
         if use.shared_threads <= 1 and not owes_start:
-            return True  # owed time would take all that urgent tasks have
+            # With only one thread to share, repaying time would leave urgent tasks nothing.
+            return True
         return self.claimable_old_tasks(oldest_batch.kind, oldest_batch.entry.priority) <= 0
 
     @property
@@ -88,7 +89,8 @@ class OldTaskQuota:
         """Return how many of the shared threads the old tasks of a kind may have."""
         quarter = math.ceil(shared_threads / (URGENT_PER_OLD + 1))
         if self._owes_time and self._rules.is_brief(kind):
-            # They make up for the threads that prefetched urgent tasks have taken.
+            # Short old tasks may use half of the threads, to make up for the time that prefetched
+            # urgent tasks have taken.
             return max(quarter, shared_threads // 2)
         return quarter
 
@@ -121,7 +123,8 @@ class OldTaskQuota:
             self._urgent_claims -= 1
             self._owed_seconds += seconds / URGENT_PER_OLD
             return
-        # Old tasks earn no credit, except against urgent tasks that run and are not yet counted.
+        # Old tasks can't repay more than they are owed. Urgent tasks that are still running have
+        # not been counted yet, so their time so far is included in that bound.
         uncounted_seconds = self._rules.running_urgent_seconds() if self._urgent_claims else 0.0
         self._owed_seconds = max(self._owed_seconds - seconds, -uncounted_seconds / URGENT_PER_OLD)
 

@@ -182,7 +182,8 @@ class Order:
 
     def wait_for_rivals_being_read(self, limit: str, priority: int) -> None:
         """Hold a priority back for the higher ones that are being read under its limit key."""
-        # If it took the read to learn the limit key, the batch may have caught up with a rival.
+        # If the limit key only became known by reading the batch, `may_start` could not make the
+        # batch wait for these rivals.
         for rival in self._load.batches_being_read.values():
             if rival.limit == limit and rival.entry.priority > priority:
                 self.make_lower_priorities_wait(rival.entry.key)

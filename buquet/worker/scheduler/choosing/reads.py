@@ -72,8 +72,9 @@ class Reads:
         if self._is_store_too_busy_for(batch, may_be_taken=may_be_taken):
             return None
         if may_be_taken and len(self._load.batches_being_read) >= max(self._load.threads // 2, 2):
-            return None  # the claim hints that those reads bring may spare this one
-        # Threads that read beside each other on a local disk only wait for Python's lock.
+            # The reads in progress may return claim hints that make this read unnecessary.
+            return None
+        # On a local store, parallel reads gain nothing, because they only wait for the GIL.
         reads_ahead = self._is_remote and not needs_free_thread
         prefetch_count = self._rules.prefetch_count(batch.kind) if reads_ahead else 0
         return batch if self._load.free_threads + prefetch_count > self._expected_tasks else None
@@ -101,7 +102,8 @@ class Reads:
         self._table.begin_read(key)
         self._load.begin_read(candidate)
         self._reads_in_flight += 1
-        self._expected_tasks += candidate.tasks - 1  # the reader runs one
+        # The reading thread will run one of the tasks itself.
+        self._expected_tasks += candidate.tasks - 1
         if candidate.tenant:  # or all free threads would read the batches of one tenant
             self._round_robin.count_claims(candidate.tenant, candidate.kind, 1)
         if candidate.limit and not self._table.is_late(key):

@@ -148,7 +148,8 @@ class Reservations:
                 unprefetchable_tasks.append(task)
             else:
                 prefetchable_tasks.append(task)
-        # A large batch prefetches seconds of work, which would hold up these rivals.
+        # Prefetching from a large batch claims seconds of work. That would delay a batch of higher
+        # priority that is being read, or another tenant's small batch.
         has_rival = self._is_remote and (
             self._order.is_reading_higher_priority(tasks[0].priority)
             or (
@@ -157,7 +158,8 @@ class Reservations:
         )
         batch_size = 1 if has_rival else len(tasks)
         free_threads = self._load.free_threads
-        if free_threads > 1 and self._round_robin.heaps:  # long tasks would keep them all for long
+        # Divide the free threads, or one tenant's long tasks could occupy them all.
+        if free_threads > 1 and self._round_robin.heaps:
             free_threads = math.ceil(free_threads / self._round_robin.count_with(tenant))
         demand = free_threads + self._rules.prefetch_count(tasks[0].kind, batch_size)
         chosen_tasks = prefetchable_tasks[: max(demand, 0)]
@@ -192,7 +194,8 @@ class Reservations:
         self._load.count_reserved(count)
         self._table.note_claim(request.key, count)
         has_tenants = request.tenant or self._round_robin.heaps
-        if has_tenants and selection.is_old:  # tasks at risk pass the round robin
+        # Tasks that jump the queue for their deadline bypass the round robin, and aren't charged.
+        if has_tenants and selection.is_old:
             seconds = self._rules.request_seconds
             self._round_robin.charge_turn(request.tenant, tasks[0].priority, kind, seconds)
         self._round_robin.note_turn(request.tenant, kind, count)
@@ -261,7 +264,7 @@ class Reservations:
         if has_tenants and claim.started_at is not None:
             self._round_robin.note_duration(claim.tenant, claim.kind, seconds)
             ended_at = claim.started_at + seconds
-            if claim.is_old:  # tasks at risk pass the round robin
+            if claim.is_old:  # urgent tasks aren't charged, as in `_take_room`
                 max_cost = self._max_cost(claim.tenant, other_claims, ended_at)
                 cost = self._cost_of_attempt(claim.kind, min(seconds, max_cost))
                 self._round_robin.charge_attempt(
@@ -271,17 +274,19 @@ class Reservations:
         self._round_robin.count_claims(claim.tenant, claim.kind, -1)
 
     def _max_cost(self, tenant: str, claims: Collection[Claim], now: float) -> float:
-        """Return the most that an attempt can cost: about two of the tasks that others are running.
+        """Return the most thread time that a tenant can be charged for one attempt.
 
-        A slow task among quick ones has held up nobody. At its full cost, its tenant's mails would
-        wait for many rounds.
+        The limit is about twice the duration of the tasks that other tenants are running. One slow
+        task among quick tasks delays nobody. If it were charged in full, its tenant's short tasks
+        would have to wait for many rounds.
         """
         starts = [
             claim.started_at
             for claim in claims
             if claim.tenant != tenant and claim.started_at is not None
         ]
-        # Threads with quick tasks are often between two of them.
+        # Threads that run quick tasks are often between two tasks. If no other tenant has a task
+        # running, use the time when the last attempt ended.
         usual_start = median_low(starts or [self._last_attempt_ended_at])
         usual_seconds = 2 * max(now - usual_start, 0)  # on average, a running task is half done
         return 2 * usual_seconds

@@ -60,7 +60,8 @@ class Overdue:
 
         If the store is overloaded, they stay in the scheduler until it has recovered.
         """
-        # While late batches are out of sight, nothing would slow the expiry threads down.
+        # Expiry is throttled only while the scheduler sees many late batches. If they were left out
+        # now, the expiry threads would add to the overload.
         if not self._congestion.is_overloaded:
             self._cutoffs[is_single] = self._load.now - self._late_after
 

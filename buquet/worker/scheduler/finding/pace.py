@@ -94,8 +94,11 @@ class Pace:
         scans = self._scans
         max_pause = self._poll_max
         if not scans.polled_at:
-            return PollTimes(math.inf)  # the look-back comes first
-        if scans.is_in_first_scan:  # only the whole backlog tells which task is first
+            # The worker starts with a scan of the whole index, and doesn't poll before that.
+            return PollTimes(math.inf)
+        # Give the first scan some time before polling, because only a listing of the whole backlog
+        # shows which task should go first.
+        if scans.is_in_first_scan:
             return PollTimes(self._poll_time_after_pause(max_pause / 2))
         if has_startable_batch:
             # A poll of a long backlog lists each shard, so it starts early to end in `poll_max`.
@@ -161,7 +164,9 @@ class Pace:
             return PollTimes(poll_at, position.next_turn(heard_at, period))
         pause = self._peeks.request_count * self._poll_max / MAX_PEEK_REQUESTS_PER_POLL
         peek_at = max(self._peeks.begun_at + pause, listed_at + (self._poll_min or 0))
-        if not rings.needs_peek:  # under a cover, writers don't ring
+        # The last ring also covers the next few seconds, so producers won't ring for new tasks.
+        # Peek in turns with the other workers instead.
+        if not rings.needs_peek:
             peek_at = max(peek_at, position.next_turn(listed_at + turn / 2, period))
         return PollTimes(poll_at, peek_at=peek_at)
 

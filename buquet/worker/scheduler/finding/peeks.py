@@ -80,7 +80,8 @@ class Peeks:
             self._advance(page)
         else:
             self.next_page = None
-        # Pages come by shard, so a thread that took from the first might pass an older entry.
+        # Pages are ordered by shard, not by age. If entries were queued after each page, a thread
+        # could start a task before an older task on a later page.
         return [] if self.next_page else self._queue_new_entries(now)
 
     @property

@@ -303,7 +303,8 @@ class Grants:
         grant.slots_refused_since = math.inf
         next_start = record.last_start + grant.spacing
         if grant.lacks_starts(now) and next_start > now + RATE_RESERVATION_SECONDS:
-            ask_at = next_start - RATE_RESERVATION_SECONDS * (1 - chance * 0.75)  # so that few race
+            # The random offset keeps workers from all asking at the same moment.
+            ask_at = next_start - RATE_RESERVATION_SECONDS * (1 - chance * 0.75)
             if grant.starts:  # a lapsed start is about to be given back
                 ask_at = min(ask_at, now + RATE_RESERVATION_SECONDS)
             if now < record.last_start + REREAD_PAUSE_SECONDS:  # that start may yet be given back
@@ -408,7 +409,8 @@ class Grants:
         now: float,
         starts: Sequence[float] = (),
     ) -> LimitWrite:
-        # So each heartbeat either names the key, or ends before `until`.
+        # Record the slots before the write. Every later heartbeat then renews them, and the lease
+        # of any earlier heartbeat ends before `until`.
         if slots is not None:
             grant.stored_slots = max(slots, grant.stored_slots or 0)
         grant.is_stored_count_certain = False
@@ -438,7 +440,7 @@ class Grants:
             grant.idle_since = now
             grant.unused_start = 0.0
             if not (grant.used_slots or grant.slots):
-                # No heartbeat names it, so it lapses even if the write failed.
+                # Heartbeats stop renewing the key, so its slots lapse even if the write failed.
                 grant.stored_slots = None
         elif pause:
             grant.ask_for_starts_at = now + pause

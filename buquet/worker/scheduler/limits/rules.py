@@ -256,7 +256,8 @@ class Rules:
 
     def end_attempt(self, task: Task) -> None:
         """Stop holding other tasks back, if `task` is the running suspect."""
-        if task.lost_count:  # saves most tasks a call
+        # Most tasks have never been through a crash, and can skip this call.
+        if task.lost_count:
             self._suspects.end(task, self._monotonic)
 
 
