@@ -147,7 +147,8 @@ def _capture(
         except InvalidOptions:
             if is_complete:
                 raise
-            # Those of `submit_many` may complete them, as with a key. If not, it refuses them.
+            # Options passed to `submit_many` later may make these options valid, for example by
+            # adding a unique key. If they don't, `submit_many` rejects the call.
             options = {"headers": submission.headers}
             terms = resolve.terms(options, now)
         item = intake.item(task_type, input, options)

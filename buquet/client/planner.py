@@ -185,8 +185,8 @@ class Planner:
         if current is None or current.etag is None:
             raise _process_suspended_error(schedule)
         if any(facts.now - task.updated_at > MIN_PRUNE_AGE / 2 for task in current.batch.tasks):
-            # Once it is recorded, it could be pruned while another planner is about to store it. A
-            # write keeps it for another day.
+            # This run is old. Once the schedule records it as planned, it could be pruned, and a
+            # slow planner could store it again. Rewriting the batch keeps it for another day.
             self._ledger.commit(current, current.batch, facts)
         return False
 
@@ -206,7 +206,8 @@ class Planner:
     def _cancel_run(self, schedule: Schedule, batch_id: str) -> None:
         def edit(batch: Batch, facts: Facts) -> Batch:
             if not batch.tasks:
-                # An empty batch takes the place of a run that may be about to be stored.
+                # Another planner may be about to store this run. Storing an empty batch under its
+                # id makes that planner's write fail.
                 return index.with_entry_moved(batch, facts.now, facts.tail)
 
             def cancel(task: Task) -> Task:

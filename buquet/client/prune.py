@@ -277,7 +277,8 @@ class Pruner:
         records = filter(None, (journal.parse_record_key(each.key) for each in listed))
         with suppress(StoreAccessDenied):  # a policy may leave the journal out
             while not should_stop() and (page := list(islice(records, PAGE))):
-                # Some of their tasks may stay, and lists must not rely on records for those.
+                # Some tasks in these records may not be pruned. Move the journal's start first, so
+                # that task lists don't rely on the journal to find them.
                 self._ledger.journal.move_start(max(record.at for record in page))
                 self._ledger.store.delete([record.key for record in page])
 

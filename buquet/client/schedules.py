@@ -106,7 +106,8 @@ def with_defaults(given: ScheduleOptions, submit_options: Mapping[str, Any]) -> 
 
 def first_unschedulable_option(submit_options: Mapping[str, Any]) -> str | None:
     """Return the name of an option that runs of a schedule would ignore, if there is one."""
-    # `forget_input` may be a default for all, and the schedule has to keep its input anyway.
+    # `forget_input` is allowed, because it may be a default for all of a registry's functions. The
+    # schedule has to keep its input anyway.
     allowed = (*INHERITED_OPTIONS, "ttl", "ttl_seconds", "forget_input")
     for name, value in submit_options.items():
         if value and name not in allowed:
@@ -137,7 +138,9 @@ def make_schedule(
         )
     starts_at = _moment_or_none(given.pop("starts_at", None), "starts_at")
     ends_at = _moment_or_none(given.pop("ends_at", None), "ends_at")
-    if starts_at is None:  # use the later clock, or workers would keep correcting each other
+    # Keep the old start time. Compare it with the later of the two clocks, or workers whose clocks
+    # differ would keep rewriting the schedule.
+    if starts_at is None:
         starts_at = min(old.starts_at, max(now, old.changed_at)) if old else now
         if ends_at is not None:  # an ended schedule may still be in the code, and is accepted
             starts_at = min(starts_at, ends_at - timedelta.resolution)

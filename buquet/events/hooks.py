@@ -152,7 +152,8 @@ class HookBlock:
     def add(self, calls: Sequence[Call]) -> None:
         """Queue calls, from any thread."""
         self._calls.extend(calls)
-        if not self.is_open:  # it has just ended, and may not have seen them
+        # The block has just ended in another thread, and may have missed these calls.
+        if not self.is_open:
             self._pass_on_calls()
 
     def run_calls(self) -> None:
@@ -162,7 +163,9 @@ class HookBlock:
             outer.add(list(take_each(self._calls)))
             return
         if not self.runner.workers:
-            self.runner.run_pending()  # nobody else runs those of writes outside all blocks
+            # Without a worker, this thread must also run hooks that were queued outside a
+            # HookBlock.
+            self.runner.run_pending()
         for call in take_each(self._calls):
             call()
 
@@ -307,7 +310,8 @@ class HookRunner(Forkable):
             stack.callback(flush_output)
             for context in tuple(self.contexts):
                 stack.enter_context(context())
-            # Only now, since the contexts ask whether this hook runs inside another.
+            # Set the flag only after entering the contexts, which use it to tell whether this hook
+            # runs inside another hook.
             stack.callback(_is_in_hook.reset, _is_in_hook.set(True))
             hook(*(copy_for_user(each) if isinstance(each, Task) else each for each in arguments))
 

@@ -99,7 +99,8 @@ _DURATION = _Histogram(
     ["task_type"],
     buckets=_DURATION_BUCKETS,
 )
-# Metrics of their own, since another label would split the series of a type.
+# Django functions have separate metrics, because adding a `function` label to the metrics above
+# would split the series of each task type.
 _FUNCTION_EVENTS = _Counter(
     "buquet_function_events",
     "What happened to the tasks of each Django function.",

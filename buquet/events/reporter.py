@@ -182,7 +182,8 @@ class Reporter:
         if revision.by == task.worker_id and task.started_at:
             seconds = run_time(task, task.started_at, revision.at).total_seconds()
             return log(_worker_log, logging.INFO, task, "%s after %.3f s.", event, seconds)
-        if event == "failed":  # with its worker, so the duration is unknown
+        # The task failed because its worker died, so its duration is unknown.
+        if event == "failed":
             return log(_worker_log, logging.ERROR, task, "failed permanently: %s", task.last_error)
         return log(_queue_log, logging.INFO, task, "was %s.", event)
 
@@ -191,7 +192,8 @@ class Reporter:
     ) -> list[Call]:
         if not logger.isEnabledFor(level):
             return []
-        # Without the task itself, since a sweep may queue very many lines.
+        # Keep only the task's id and name. A sweep may queue very many lines, and whole tasks would
+        # take too much memory.
         args = (task.id, task.name, *args)
         extra = {"task_id": task.id, "task_type": task.declared_type}
 

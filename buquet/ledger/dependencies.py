@@ -77,7 +77,8 @@ class Dependencies:
         """
         if batch_id not in found and ahead and not self._reader.store.shares_commits:
             ids = [each for each in (batch_id, *ahead) if each not in found]
-            with suppress(DamagedObject):  # it counts only when its turn comes
+            # Ignore a damaged batch for now. It raises below if the check really needs it.
+            with suppress(DamagedObject):
                 batches = act_on_each(
                     self._reader.batch, ids, threads=len(ids), name="dependencies"
                 )

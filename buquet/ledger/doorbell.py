@@ -91,7 +91,7 @@ class Doorbell:
             return
         clock = self._store.clock
         limit = self._store.give_up_after or math.inf
-        # Writes that wait for this one need time too.
+        # Use at most half of `give_up_after`, because other writes may be waiting for this one.
         longest = min(RING_TIMEOUT_SECONDS, limit / 2)
         seconds = min(longest, begin_operation(clock) + limit - clock.monotonic())
         # In a thread, because request timeouts don't cover every way to hang.
@@ -157,7 +157,7 @@ class Doorbell:
         if may_pass:
             pause = min(PAUSE_AFTER_FAILURE_FACTOR * seconds, pause)
         self._paused_until[action] = self._store.clock.monotonic() + pause
-        # A producer needs no right to read it.
+        # A refused read is no reason to warn, because producers don't need permission to read.
         level = logging.WARNING if action == "ring" and not may_pass else logging.DEBUG
         logger.log(level, "Could not %s the doorbell, so tasks may start later: %s", action, error)
 

@@ -46,7 +46,7 @@ class Lock:
             self.refresh(span)
         for _ in range(2):
             now = self._ledger.now()
-            # If it is further ahead than the span, the clock has been set back since.
+            # A lease that ends more than `span` from now is ignored: the clock has been set back.
             if now < self._until <= now + span:
                 if not self._is_mine and priority <= self._holders_priority:
                     return False
@@ -93,8 +93,8 @@ class Lock:
             return
         now = self._ledger.now()
         until, self._holders_priority = _parse(current.body, now)
-        # Nobody may hold it for longer than `span`: a process that does the chore once a day,
-        # or had a wrong clock, must not keep out those that do it each minute.
+        # Respect the holder's lease for at most `span`. Otherwise, a process that does the job once
+        # a day, or has a wrong clock, would lock out those that do it every minute.
         self._until = min(until, now + span) if until - now <= self._max_span else now
         self._etag = current.etag
 

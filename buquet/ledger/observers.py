@@ -83,7 +83,8 @@ def notify(observers: Sequence[Callable[[_T], None]], event: _T) -> None:
         except KeyboardInterrupt as error:
             interruption = error
         except BaseException:
-            with suppress(BaseException):  # nor may a broken log handler
+            # A broken log handler must not make the write seem to fail either.
+            with suppress(BaseException):
                 logger.exception("A commit observer failed: %r.", observer)
     if interruption is not None:
         raise interruption

@@ -138,7 +138,7 @@ class BlockedBatches:
 
         Only changes after `since` are looked for.
         """
-        # A key precedes its commit.
+        # An `ended` key is written before its commit takes effect, so look back a little further.
         minute = keys.minute_of(since) - index.MAX_ENTRY_BACKDATE_MINUTES
         return {
             key.batch_id

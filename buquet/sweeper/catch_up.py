@@ -80,7 +80,8 @@ class CatchUp:
     def take_turn(self) -> bool:
         """Acquire or renew the lock. Return False if another process is catching up."""
         clock = self._ledger.store.clock
-        # Without a priority, a sweep that has no hooks could mark every task of a worker that has.
+        # A process with expiry hooks takes the lock from a process without them. Otherwise, a sweep
+        # without hooks could expire the whole backlog, and no hook would be called.
         priority = int(self._queue.reporter.has_any_expiry_hooks())
         try:
             self._lock.refresh(LOCK_LEASE)
@@ -123,7 +124,8 @@ class CatchUp:
                 yield from _expire_in_groups(expiry, late)
             else:
                 yield from self._expire_in_parallel(expiry, late)
-            store.flush()  # the same goes for the next holder's listing
+            # Flush again, so that the lock's next holder doesn't list the expired batches.
+            store.flush()
             if self.has_turn and not (should_stop() or due_entries.has_gap):
                 self.done_until = until
                 logger.info("Caught up on the overdue tasks.")

@@ -42,7 +42,8 @@ def repair_index(ledger: Ledger) -> Counter[str]:
         except (StoreError, DamagedObject) as error:
             ledger.log_skipped(listed.key, error)
             counts["errors"] += 1
-    # No further than needed, or a regular full sweep would make lists walk all keys.
+    # Task lists can rely on the journal only after the last change that it lacks. Move its start no
+    # further than that, or regular full sweeps would make lists walk all keys.
     if ledger.journal and last_unrecorded_change > EPOCH:
         with suppress(StoreAccessDenied):  # a policy may leave the journal out
             ledger.journal.move_start(last_unrecorded_change)

@@ -69,7 +69,8 @@ class StandaloneSweeper(Sweeper):
                 if self._should_stop():
                     return
                 self._has_waited = True
-                # The next sweep counts these anew, but a full one doesn't retry unreadable batches.
+                # The repeated sweep counts the backlog and the errors again. A full sweep keeps its
+                # error count, because it doesn't retry unreadable batches.
                 report.backlog = {}
                 if not full:
                     report.errors = 0

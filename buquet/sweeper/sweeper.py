@@ -255,7 +255,8 @@ class Sweeper:
         self, lapsed: list[WorkerRecord], now: datetime, report: SweepReport
     ) -> None:
         for record in lapsed:
-            # Once its record is gone, nothing else tells lists that the journal lacks its tasks.
+            # This worker wrote no journal records, and only its worker record tells task lists so.
+            # Move the journal's start before that record is deleted.
             if self._ledger.journal and not record.keeps_journal:
                 self._ledger.journal.move_start(record.lease_expires_at)
             is_old = now - record.lease_expires_at > DEAD_WORKER_RETENTION
@@ -274,7 +275,8 @@ class Sweeper:
         limited = set()
         for (task_type, declared_type, name, has_limit), number in ready.items():
             if number and not pauses_that_apply(paused, task_type, name, declared):
-                handler = self._intake.handlers.get(declared_type)  # a producer may have lacked it
+                # The entry shows no limit if its producer didn't know the handler.
+                handler = self._intake.handlers.get(declared_type)
                 if has_limit or (handler and handler.limit):
                     limited.add(declared_type)
                 else:
@@ -332,7 +334,10 @@ class Sweeper:
         yield from triage.finish()
 
     def _hold_back(self, found: ListedEntry, triage: Triage) -> bool:
-        """Pass an entry to the triage. Return False if it can be visited immediately instead."""
+        """Hand an entry to `triage`, which decides later whether and when to visit it.
+
+        Return False if the entry can be visited immediately instead.
+        """
         entry = found.entry
         has_survived = entry.has_expired_at(self._catch_up.done_until)
         if self._catch_up.is_working_on(entry):
@@ -385,7 +390,8 @@ class Sweeper:
         self._should_stop = stop.is_set
         interval = self._interval = seconds(interval, what="interval")
         lock = Lock(self._ledger, "sweep")
-        # Another takes over after two intervals if this process dies.
+        # If this process dies, another sweeper takes over after two intervals. Planning three
+        # intervals ahead covers that gap.
         ahead = self._regular_ahead = max(3 * interval, PLAN_AHEAD)
         if ahead > PLAN_AHEAD:  # the runs planned so far may run out before the first sweep
             try:
@@ -466,7 +472,8 @@ class Sweeper:
         """
 
         def read() -> Loaded | EntryState:
-            # Late tasks are expired by a commit, which is lost if there is an object after all.
+            # A late batch can be read from its first entry alone, which saves a request. If that
+            # copy is outdated, the commit that expires its tasks loses its race.
             is_late = found.entry.has_expired_at(self._ledger.now())
             optimistic = is_late and not self._has_lost_a_race
             return self._ledger.read_entry(found.entry, found.modified, optimistic=optimistic)

@@ -101,7 +101,8 @@ def replay_with_dependents(change: Replay, ids: Sequence[str]) -> ChangeReport:
     def revive(task: Task, facts: Facts) -> Task:
         if _was_cancelled_by_dependency(task):
             return change.transition(task, facts)
-        # This write defeats a check that saw the failure, and is about to cancel the task.
+        # Rewrite a waiting task even though it is unchanged. A concurrent check may have seen the
+        # failed dependency and be about to cancel the task, and this makes its write fail.
         return changed(task) if task.is_waiting else task
 
     level = list(filter(keys.is_task_id, ids))
@@ -174,7 +175,8 @@ def mark_dependencies_again(
                 raise CannotReplay(task.id, task.status, reason)
     if is_dry:
         return
-    # Its own batch is about to be written anyway, and a mark would make that write lose.
+    # Don't mark dependencies in the task's own batch. That batch is about to be written, and
+    # writing a mark first would make that write lose its race.
     others = " ".join(own for batch_id, own in runs.items() if batch_id != task.batch_id)
     try:
         marks.mark(ledger, [(task.batch_id, others)])

@@ -218,7 +218,8 @@ class BulkChange:
             elif loaded := self.ledger.load(batch_id):
                 facts = self.ledger.facts()
                 edit(self.ledger.settle(loaded.batch, facts), facts)
-        except TaskNotFound:  # though it may have been there at the first try
+        except TaskNotFound:
+            # The batch may have been deleted after an earlier try, so discard that try's results.
             results.clear()
         except (Contention, *SINGLE_BATCH_ERRORS) as error:
             return dict.fromkeys(task_ids or (batch_id,), error)

@@ -113,7 +113,8 @@ class BatchCopier:
             verdict = self._decide(loaded, old)
             if verdict is not Verdict.COPY:
                 break
-            with suppress(StoreUnclear):  # the next comparison tells
+            # If a write's outcome is unknown, the next try compares both sides again.
+            with suppress(StoreUnclear):
                 gone = self._copy_payloads(batch, old)
                 may_be_forgotten = gone and FORGET_INPUT in batch.requires
                 if may_be_forgotten and self._has_changed_in_source(loaded):
@@ -176,7 +177,8 @@ class BatchCopier:
             begun=store.clock.monotonic(),
             modified=max((task.updated_at for task in batch.tasks), default=None),
         )
-        if needs_first_entry:  # it holds the batch, since workers read it before any object
+        # A first entry must contain the batch, because workers may read it instead of the object.
+        if needs_first_entry:
             answer = store.commit(evolve(change, key=entry_key, if_match=None))
             if not isinstance(answer, Conflict):
                 change = evolve(change, add=())

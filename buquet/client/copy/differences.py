@@ -51,7 +51,8 @@ class Differences:
     def objects(self, prefix: str) -> Iterator[Listed]:
         """Yield the source's objects that the target lacks, or that changed since the last copy."""
         for listed, in_source, in_target in self._list_both(prefix):
-            # Not by the time of its copy: it may have changed between the copy's read and write.
+            # Compare with the start of the last copy, not with the time of the target's object. The
+            # source may have changed between that copy's read and its write.
             is_copied = in_target and listed.modified < self._copied_until
             if in_source and not is_copied:
                 yield listed

@@ -145,7 +145,8 @@ class _Pass:
     def run(self, on_progress: Callable[[int], object]) -> CopyReport:
         keys_by_verdict: dict[Verdict, set[str]] = defaultdict(set)
         for key, verdict in self._copy_in_order():
-            if verdict not in (Verdict.SAME, Verdict.COPY):  # those may be millions
+            # The report omits these two verdicts, which may apply to millions of keys.
+            if verdict not in (Verdict.SAME, Verdict.COPY):
                 keys_by_verdict[verdict].add(key)
             on_progress(1)
         return CopyReport(

@@ -46,7 +46,8 @@ def name_source(store: Store, *, may_write: bool) -> str:
 
 def is_same_source(recorded_name: str, name: str) -> bool:
     """Return whether the record of a copy is of the source that has this name."""
-    # Up to 0.7, any other store was called like "s3:" or "s3://<Bucket>". Its backups must go on.
+    # Versions up to 0.7 recorded every custom store under a name such as "s3:" or "s3://<Bucket>".
+    # Accept those names, so that existing backups can continue.
     is_old_name = recorded_name.startswith("s3:") and not _URL_OF_A_BUCKET.match(recorded_name)
     was_unnamed = is_old_name or recorded_name == _NAMELESS
     is_built_in = name.startswith(("s3:", "sqlite:", "memory:"))

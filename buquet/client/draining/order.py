@@ -134,7 +134,8 @@ class SubmitOrder:
         submitted, serial, number = self.submitted(task)
         due = epoch_micros(max(task.available_at, task.created_at))
         if task.available_at <= task.updated_at and isinstance(clock, SystemClock):
-            # No time passes on a fake clock until a task is unblocked, or retried without a delay.
+            # An unblocked task, or a retry without a delay, keeps the position of its submit. On a
+            # fake clock it does so anyway, because no time passes.
             due = submitted
         elif task.version == 1 and not self.waits_for_schedule_at(task):
             due += submitted - epoch_micros(task.created_at)

@@ -53,7 +53,8 @@ class BatchChanges:
 
     def since(self, earliest: datetime) -> list[str]:
         """Return the ids of the batches that may have changed since a time, oldest first."""
-        # First: a batch that leaves the index in between has an object and a record by then.
+        # List the index first. If a batch leaves it meanwhile, the batch has an object and a
+        # journal record by the time those are listed.
         entries = list(self._paced(self._ledger.entries()))
         found = {
             each.entry.batch_id: each.modified for each in entries if each.modified >= earliest

@@ -249,7 +249,7 @@ class _TaskCounter:
         started: dict[str, Counts] = {}  # by batch, which may have an old entry beside its own
         seen: set[tuple[str, int]] = set()
         for entry, late_tasks in self._with_late_counts(entries):
-            # Each planner that raced for a run left an entry.
+            # Sweepers that raced to plan a scheduled run each left an entry. Count it once.
             if keys.is_derived_id(entry.batch_id):
                 if (entry.batch_id, entry.generation) in seen:
                     continue

@@ -128,7 +128,8 @@ class ListedCandidates:
         def entries() -> Iterator[CandidateBatch]:
             yield from (each for each in index.entries if each.modified >= index.complete_since)
             if index.has_gap:
-                # A merge looks ahead, and would list the whole backlog before it is needed.
+                # `heapq.merge` reads one item ahead. Without this marker, it would list the whole
+                # backlog before the caller needs it.
                 yield CandidateBatch(_BACKLOG_START, index.complete_since)
                 yield from self._lister.all_entries
 
@@ -163,7 +164,11 @@ class ListedCandidates:
         return probe(self._ledger, batch_ids)
 
     def _ended(self, earliest: datetime) -> list[Iterator[CandidateBatch]]:
-        """Return the indexes of ended tasks: a cancel or an expiry may leave an entry as it is."""
+        """Return the batches from the `ended` keys, with one iterator for each wanted status.
+
+        Cancelling or expiring a task may leave its batch's entry unchanged, and then the journal
+        has no record of the change.
+        """
         index = self._lister.index
         has_unprobed = any(each.batch_id not in self._probed_ids for each in index.entries)
         if not (has_unprobed or (index.has_gap and index.entries)):
@@ -211,7 +216,9 @@ class ListedCandidates:
                 seen_ids.add(entry.batch_id)
                 if self._lister.wanted.may_match(entry):
                     yield CandidateBatch(entry.batch_id, read_until, needs_object=True)
-                elif is_entry_of_submit(entry):  # so a key has had no earlier task of another type
+                elif is_entry_of_submit(entry):
+                    # The entry is from the batch's first submit, so the batch has no earlier task
+                    # of another type, as a unique key's batch otherwise could.
                     self._unwanted_ids.add(entry.batch_id)
             requests += 1 if len(entries) > 1 else 1 / PAGE  # a single entry is in its record's key
             if not self._is_journal_useful(requests, len(seen_ids)):

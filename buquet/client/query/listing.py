@@ -207,7 +207,7 @@ class Search:
 
 
 def _looks_copied(batch: Batch, candidate: CandidateBatch) -> bool:
-    """Tell whether nothing in a batch explains why it was written so late."""
+    """Return whether a batch was written long after its last change, as in a copied store."""
     if candidate.needs_object:
         return False  # its time is that of a record or an old entry, and not of its own write
     if any(task.status is TaskStatus.RUNNING for task in batch.tasks):
@@ -251,7 +251,8 @@ class EndedIndex:
 
         by_minute = groupby(self.walk(status, since, until), key=lambda listed: listed[0].minute)
         for _, found in by_minute:
-            # The time of a key is that of its first task, so some are read and sorted together.
+            # A key's write time is when the first of its tasks finished, so it gives only a rough
+            # order. Read several batches, and sort their tasks together.
             entries = iter(sorted(found, key=itemgetter(1), reverse=True))
             while some := list(islice(entries, MAX_SORTED_BATCHES)):
                 unread += some

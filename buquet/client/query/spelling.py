@@ -43,7 +43,8 @@ def _respell_type(typed: str, known_types: Collection[str]) -> Spelling | None:
     if len(full_names) == 1:
         return Spelling("For the full name", "type", full_names[0])
     looks_like_full_name = "." in typed and "*" not in typed
-    if looks_like_full_name and not full_names:  # no live worker need know it
+    # The name may be right, even though no live worker knows it.
+    if looks_like_full_name and not full_names:
         return None
     return Spelling("If the type is not a full name", "type", pattern)
 

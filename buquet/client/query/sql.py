@@ -381,7 +381,7 @@ def count_unfinished(store: SqlStore, tally: Tally, now: datetime) -> set[str]:
         store, [key for entry, alike in groups if entry.count > 1 for key in alike]
     )
     for entry, alike in groups:
-        # Such keys tell less.
+        # Keys in older formats lack the exact due time, or the name of the Django function.
         is_older = entry.micros is None or entry.name.startswith(DJANGO_PREFIX)
         if is_older or may_be_late(entry, now) != entry.has_expired_at(now):
             can_parse = entry.micros is not None
