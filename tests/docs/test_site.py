@@ -35,7 +35,7 @@ PAGE_BY_SEARCH = {
     "transactional outbox": "django",
     "latency": "performance",
     "throughput": "performance",
-    "result backend": "concepts",
+    "result backend": "migrating",
     "multi-tenant": "limits",
 }
 INTEGRATIONS = {
