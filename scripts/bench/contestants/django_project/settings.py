@@ -17,7 +17,7 @@ RECOVERY_SECONDS = 60
 """buquet's lease. A queue that waits longer by default would look as if it had lost its tasks."""
 
 LOCK_TIMEOUT_SECONDS = 30
-"""With SQLite's usual five seconds, a writer can give up while eight others take turns."""
+"""The workers and the producer take turns to write, and a timeout would break off the run."""
 
 BASE_DIR = Path.cwd()
 SECRET_KEY = "only for benchmarks"
