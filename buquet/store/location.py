@@ -53,8 +53,8 @@ QUEUE_OPTIONS = ("by", "coalesce", "doorbell", "immediate", "url")
 for a misspelled option, and for Flask's configuration."""
 
 EXAMPLE_URLS = (
-    "s3://my-bucket/prefix, sqlite:///queue.db (in this directory), sqlite:////var/lib/queue.db "
-    "or memory:"
+    "s3://my-bucket/prefix, sqlite:///queue.db (in this directory), sqlite:////var/lib/queue.db, "
+    "postgresql://user@host/database or memory:"
 )
 BUCKET_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{1,254}|arn:.+")  # as botocore checks it
 

@@ -25,6 +25,9 @@ _URL_PARTS = re.compile(
     r"(?P<scheme>[\w+.-]+://)?((?P<login>.*)@)?(?P<place>[^?]*)(\?(?P<query>.*))?", re.DOTALL
 )
 
+_KEYWORDS_WITH_PASSWORD = re.compile(r"(?![^=]*:).*?password\s*=", re.IGNORECASE | re.DOTALL)
+"""The start of a database's connection string, such as `host=db password=`, which isn't a URL."""
+
 _URL_IN_TEXT = re.compile(r"(?<![\w+.-])[\w+.-]+://[^\s']*[^\s'.,?)]")
 
 
@@ -53,6 +56,8 @@ def redacted(url: str) -> str:
     """Return a URL without its user, password and query."""
     if _PLAIN_URL.match(url):
         return url
+    if keywords := _KEYWORDS_WITH_PASSWORD.match(url):
+        return keywords[0] + OMISSION
     parts = _split(url)
     if "?" in parts["login"]:  # the @ may be part of the query
         return parts["scheme"] + OMISSION

@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Mapping
 from functools import cache
-from importlib import import_module
 from typing import TYPE_CHECKING, Any, cast
 
 from buquet.errors import ConfigurationError
@@ -20,7 +19,7 @@ GROUP = "buquet.stores"
 BUILT_IN_SCHEMES = ("memory", "s3", "sqlite")
 
 POSTGRES_SCHEMES = ("postgres", "postgresql")
-"""buquet's plug-in for these has no entry point, so that an installed plug-in takes precedence."""
+"""buquet's plug-in for these isn't registered, so that an installed plug-in takes precedence."""
 
 _SCHEME = re.compile(r"[\w+.-]+(?=:)")
 
@@ -90,8 +89,11 @@ def _load_opener(scheme: str) -> Callable[..., Store]:
 
 
 def _load_postgres_opener() -> Callable[..., Store]:
+    from importlib.metadata import EntryPoint  # noqa: PLC0415 -- it slows down a start
+
+    point = EntryPoint("postgres", "buquet.contrib.postgres:PostgresStore", GROUP)
     try:
-        return cast(Callable[..., Store], import_module("buquet.contrib.postgres").PostgresStore)
+        return cast(Callable[..., Store], point.load())
     except ImportError as error:
         reason = str(error).partition("\n")[0].rstrip(".")
         raise ConfigurationError(

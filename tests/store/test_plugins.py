@@ -289,6 +289,14 @@ def test_an_installed_plugin_takes_precedence_over_the_postgres_store(install, s
     assert connect(f"{scheme}://host/db").store.given[0] == f"{scheme}://host/db"
 
 
+@pytest.mark.parametrize("password", ["password=hunter2", "password = 'a@b hunter2'"])
+def test_a_libpq_keyword_string_is_refused_without_showing_its_password(password):
+    with pytest.raises(ConfigurationError, match="host=db password") as caught:
+        connect(f"host=db {password} user=ann")
+
+    assert "hunter2" not in str(caught.value)
+
+
 def test_tries_are_counted_and_end_with_give_up_after():
     clock = FakeClock()
     requests = []
