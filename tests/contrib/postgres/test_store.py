@@ -102,18 +102,18 @@ def test_queues_in_different_tables_are_separate(postgres, url):
         assert [task.input for task in connect(f"{url}?table={name}").list()] == [name]
 
 
-def test_ten_processes_start_together_on_an_empty_database(url, queue):
+def test_ten_processes_start_together_on_an_empty_database(
+    postgres, url, queue, admin, monkeypatch
+):
+    monkeypatch.setattr(bucket, "READ_TIMEOUT_SECONDS", 600)
     forking = multiprocessing.get_context("fork")
-    barrier = forking.Barrier(10)
+    processes = [forking.Process(target=queue.submit, args=("mail", n)) for n in range(10)]
+    admin.execute("CREATE TABLE buquet ()")  # holds them up until all ten are creating the table
 
-    def submit(number):
-        queue.now()  # connect first, so that all ten reach the missing table together
-        barrier.wait(60)
-        queue.submit("mail", number)
-
-    processes = [forking.Process(target=submit, args=(number,)) for number in range(10)]
     for process in processes:
         process.start()
+    wait_until(lambda: postgres.run(url, BLOCKED) == "10", seconds=60)
+    admin.rollback()
     for process in processes:
         process.join(60)
 
