@@ -1,6 +1,6 @@
 """Switches each mechanism of the scheduler off in a simulated fleet, to show what it is for.
 
-docs/internals/scheduler.md opens with the figures. To add a mechanism, add a row to `MECHANISMS`,
+docs/internals/scheduler.md ends with the figures. To add a mechanism, add a row to `MECHANISMS`,
 and if no workload suits it, a function to `mechanisms_workloads.py`.
 """
 

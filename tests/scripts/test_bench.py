@@ -56,6 +56,18 @@ def test_a_group_is_measured_and_stdout_holds_json_alone(
 
 
 @pytest.mark.heavy
+def test_the_postgres_group_times_polls_with_and_without_an_open_transaction(
+    bench: Bench, capfd: pytest.CaptureFixture[str]
+) -> None:
+    assert bench("postgres", "--json", "--runs=1", "--part=0.01") == 0
+
+    figures = json.loads(capfd.readouterr().out)["groups"]["postgres"]
+    values = {figure["what"]: figure["value"] for figure in figures}
+    assert values["a poll after 1,000 tasks and a vacuum"] > 0
+    assert values["a poll after 1,000 tasks in an open transaction"] > 0
+
+
+@pytest.mark.heavy
 @pytest.mark.parametrize("start", [overdue.start_sweep, overdue.start_worker])
 def test_overdue_benchmark_marks_all_tasks_and_reports_every_metric(start, tmp_path: Path) -> None:
     overdue.store_backlog(tmp_path / "backlog.db", 20)
