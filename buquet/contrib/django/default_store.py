@@ -32,8 +32,8 @@ def warning_about(queue: Queue) -> str:
     path = Path(settings.BASE_DIR, DEFAULT_SQLITE_FILE)
     return (
         f"No store is set, so tasks and schedules are in {path}. A deploy that replaces this "
-        "directory or its container deletes them. Set BUQUET_URL, or 'url' in the OPTIONS of "
-        "TASKS, to a SQLite file on a persistent disk, an S3 bucket or a PostgreSQL database."
+        "directory or its container deletes them. Set BUQUET_URL to a SQLite file on a "
+        "persistent disk, an S3 bucket or a PostgreSQL database."
     )
 
 

@@ -46,7 +46,7 @@ class RolledBack(Exception):
 
 def to_store_error(error: Exception, table: str) -> StoreError:
     """Return the `StoreError` for a failed try, with the server's message and some advice."""
-    message = " ".join(str(error).split()).rstrip(".")
+    message = " ".join(str(error).split()).rstrip(".?")
     code = error.sqlstate if isinstance(error, RolledBack) else None
     if code:
         matches = [each for start, each in _BY_SQLSTATE.items() if re.match(start, code)]
