@@ -19,12 +19,17 @@ Row = tuple[bytes, ...]
 CONNECT_TIMEOUT_SECONDS = 10
 
 _PRELUDE = b"""SELECT extract(epoch FROM clock_timestamp()),
-    set_config('lock_timeout', $1, true), set_config('enable_sort', 'off', true)"""
-"""Reads the server's time, and changes two settings for one transaction.
+    set_config('lock_timeout', $1, true),
+    set_config('enable_sort', 'off', true),
+    CASE current_setting('synchronous_commit')
+        WHEN 'off' THEN set_config('synchronous_commit', 'local', true) END"""
+"""Reads the server's time, and changes these settings for one transaction:
 
-The server doesn't notice when a waiting client leaves. Without a lock timeout, requests behind a
-locked table would use up all its connections. And if the statistics predate a backlog, the planner
-would sort the whole backlog for each page of a listing, instead of following the index.
+- The server doesn't notice when a waiting client leaves. Without a lock timeout, requests behind a
+  locked table would use up all its connections.
+- If the statistics predate a backlog, the planner would sort the whole backlog for each page of a
+  listing, instead of following the index.
+- With asynchronous commits, a server crash could lose a submit or undo a claim.
 """
 
 
@@ -32,7 +37,7 @@ class Connection(psycopg.Connection[Any]):
     """A connection that keeps no state between transactions, so that it works with PgBouncer."""
 
     def __del__(self, *_: Any) -> None:
-        """Skip psycopg's warning. It still closes the socket, unless a fork has inherited it."""
+        """Don't warn of an open connection. `pgconn` closes itself, except in a forked child."""
 
     @classmethod
     def open_in_background(cls, parameters: Mapping[str, Any]) -> Future[Connection]:

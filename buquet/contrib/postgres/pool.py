@@ -1,7 +1,7 @@
 """Shares a few connections among all threads and queues of a process.
 
-psycopg_pool reconnects in the background, with growing pauses. A wrong password would look like a
-timeout, and workers would stay idle for a while after an outage.
+psycopg_pool doesn't suit, because it reconnects in the background, with growing pauses. A wrong
+password would look like a timeout, and workers would stay idle for a while after an outage.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ MAX_IDLE_SECONDS = 60
 
 @define
 class _Slot:
-    """The place of one connection. An attempt to connect keeps it even if nobody waits any more."""
+    """Holds one connection, or an attempt to connect, which the next request can take over."""
 
     attempt: Future[Connection] | None = None
     used_at: float = 0.0
@@ -111,7 +111,7 @@ class Pool:
             except BaseException as error:
                 if not isinstance(error, RolledBack) or error.sqlstate == READ_ONLY:
                     slot.close()
-                    self.close()  # after a failover, the others lead to the old server too
+                    slots.close_idle()  # after a failover, the others lead to the old server too
                 raise
 
     def _connect(self, slot: _Slot, timeout: float) -> Connection:

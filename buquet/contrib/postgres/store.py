@@ -29,7 +29,7 @@ CREATE_TABLE = """CREATE TABLE {table} (
     vacuum_truncate = false
 )"""
 """Polls step over the deleted entries until a vacuum removes them. By default, that would wait for
-a fifth of all rows to change. Truncating would lock the whole table."""
+a fifth of all rows to change. A vacuum that shrinks the file would lock the whole table."""
 
 GET = "SELECT body, etag FROM {table} WHERE key = $1 AND etag <> $2"
 # With COLLATE, the order is right even if someone has created the table without it.
@@ -146,8 +146,9 @@ class PostgresStore(BucketStore):
                 elapsed = self.clock.monotonic() - sent_at
                 self.note_server_time(datetime.fromtimestamp(server_time, UTC), elapsed)
                 return rows
+            # Without a SQLSTATE, the server hasn't confirmed a rollback.
             is_unclear |= request == "put" and is_sent and not problems[-1].code
-            # If it took effect, a conditional write would conflict with itself.
+            # If a conditional write did take effect, its retry would report a conflict.
             if (is_unclear and query != UPSERT) or not isinstance(problems[-1], StoreUnavailable):
                 break
         if is_unclear:

@@ -34,7 +34,8 @@ class Target(NamedTuple):
 def parse_url(url: str) -> Target:
     """Parse a URL, or raise a `ConfigurationError` that shows no part of the password."""
     parts = _URL.fullmatch(url)
-    if parts is None or not url.isprintable():
+    # In "host?password=a@b", the end of the password would be taken for the host, and shown.
+    if parts is None or not url.isprintable() or re.search(r"\?.*=", parts["login"] or ""):
         raise ConfigurationError(_MALFORMED)
     own = {"table": "buquet", "max_connections": "4"}
     others = []

@@ -24,6 +24,7 @@ from buquet.clock import SystemClock
 from buquet.contrib.postgres.store import CREATE_TABLE
 from buquet.store import bucket, check_deleting, open_store
 from buquet.store.check import check_races
+from buquet.store.heartbeats import as_heartbeat
 from buquet.testing import FakeClock
 from buquet.testing.conformance import ForkConformance, StoreConformance, at_once
 from scripts.bench.postgres import add_finished_tasks, run_one_task
@@ -189,6 +190,16 @@ def test_a_listing_reads_only_its_page_despite_finished_tasks_and_a_sudden_backl
     assert 1000 <= rows_read() - before < 1100
 
 
+@pytest.mark.parametrize(("default", "used"), [("off", "local"), ("remote_apply", "remote_apply")])
+def test_writes_wait_for_the_disk_whatever_the_servers_default(postgres, url, default, used):
+    column = "setting text DEFAULT current_setting('synchronous_commit')"
+    postgres.run(url, f"{CREATE_TABLE.format(table='buquet')}; ALTER TABLE buquet ADD {column}")
+
+    open_store(f"{url}?options=-c%20synchronous_commit%3D{default}").put("a", b"")
+
+    assert postgres.run(url, "SELECT setting FROM buquet") == used
+
+
 def test_requests_are_counted(url):
     open_store(url).put("a", b"")
     requests = []
@@ -275,6 +286,21 @@ def test_requests_do_not_pile_up_behind_a_locked_table(postgres, url, store, adm
             impatient.put("a", b"")
 
     wait_until(lambda: postgres.run(url, BLOCKED) == "0")
+
+
+def test_a_broken_request_leaves_the_heartbeat_connection_open(postgres, url, store, admin):
+    as_heartbeat(store.put)("a", b"")
+    admin.execute("LOCK TABLE buquet")
+    heartbeat_pid = postgres.run(url, CONNECTIONS.replace("count(*)", "pid"))
+
+    with ThreadPoolExecutor() as threads:
+        threads.submit(store.put, "b", b"", if_absent=True)
+        wait_until(lambda: postgres.run(url, BLOCKED) == "1")
+        postgres.run(url, BLOCKED.replace("count(*)", "pg_terminate_backend(pid)"))
+    admin.rollback()
+    as_heartbeat(store.get)("a")
+
+    assert heartbeat_pid in postgres.run(url, CONNECTIONS.replace("count(*)", "pid")).split()
 
 
 def test_an_old_idle_connection_is_replaced(postgres, url):

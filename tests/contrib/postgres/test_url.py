@@ -25,7 +25,7 @@ def test_other_parameters_go_to_libpq():
 
 
 @pytest.mark.parametrize(
-    ("written", "password"), [("a@b", "a@b"), ("a%40b%2F", "a@b/"), ("a?table=b#", "a?table=b#")]
+    ("written", "password"), [("a@b", "a@b"), ("a%40b%2F", "a@b/"), ("a=b?c#", "a=b?c#")]
 )
 def test_a_password_may_have_special_characters(written, password):
     target = parse_url(f"postgresql://ann:{written}@db/shop")
@@ -52,6 +52,7 @@ def test_a_table_name_that_is_not_a_plain_identifier_is_refused(table):
         ("ann:hunter2@[::1/shop", "percent-encode"),
         ("ann:hunter2@db/shop\n", "one line"),
         ("db/shop?password=top&hunter2", "percent-encode"),
+        ("db?password=top@hunter2", "percent-encode"),
         ("ann:hunter2@db/shop?tabel=mail", "parameter 'tabel'"),
         ("ann:hunter2@db/shop?max_connections=1", "max_connections must"),
     ],
