@@ -241,7 +241,7 @@ from django.conf import settings
 settings.configure(
     DATABASES={"default": {
         "ENGINE": "django_tenants.postgresql_backend",
-        "NAME": "postgres", "USER": "postgres", "HOST": sys.argv[1],
+        "NAME": "postgres", "USER": "postgres", "HOST": "127.0.0.1", "PORT": sys.argv[1],
     }},
     INSTALLED_APPS=["django.contrib.contenttypes", "buquet.contrib.django"],
     TENANT_LIMIT_SET_CALLS=True,
@@ -271,7 +271,7 @@ with transaction.atomic():
 
 @pytest.mark.long
 def test_a_caller_keeps_its_schema_in_a_process_without_a_worker(postgres):
-    command = [sys.executable, "-c", TENANTS, connections.settings["postgres"]["HOST"]]
+    command = [sys.executable, "-c", TENANTS, str(postgres.port)]
     environment = os.environ | {"BUQUET_URL": "memory:"}
 
     printed = subprocess.check_output(command, env=environment, text=True, timeout=60)
