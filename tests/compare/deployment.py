@@ -19,6 +19,9 @@ SECOND_INCIDENT_DELAY = 15
 BURST_SECONDS = 20
 OVERDUE_TASKS = 3000
 
+OVERDUE_TASKS_ON_SQLITE = 12_000
+"""Simulated SQLite is so fast that a smaller backlog would be gone before the traffic starts."""
+
 NEVER = 99
 """The delay that is recorded for a start or a hook that hasn't happened when the run ends."""
 
@@ -70,7 +73,8 @@ class Deployment:
     def _start(self):
         fleet, plan = self.fleet, self.plan
         if "weekend" in plan.incidents:  # the only incident that precedes the workers
-            submit_overdue(fleet, OVERDUE_TASKS, task_type="urgent")
+            count = OVERDUE_TASKS_ON_SQLITE if plan.store == "sqlite" else OVERDUE_TASKS
+            submit_overdue(fleet, count, task_type="urgent")
         if plan.background == "long tasks":  # they fill the first worker, unless it is alone
             for _ in range(plan.threads[0] if len(plan.threads) > 1 else 2):
                 fleet.submit(600, "background")
