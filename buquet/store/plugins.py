@@ -21,6 +21,9 @@ BUILT_IN_SCHEMES = ("memory", "s3", "sqlite")
 POSTGRES_SCHEMES = ("postgres", "postgresql")
 """buquet's plug-in for these isn't registered, so that an installed plug-in takes precedence."""
 
+POSTGRES_SCHEME_PATTERN = re.compile(r"(postgres(ql)?|postgis|pg?sql|timescale(db|gis)?)(\+\w+)?")
+"""Also matches the spellings of SQLAlchemy, dj-database-url and django-environ."""
+
 _SCHEME = re.compile(r"[\w+.-]+(?=:)")
 
 
@@ -34,7 +37,9 @@ def _entry_points() -> EntryPoints:
 def is_plugin_url(url: object) -> bool:
     """Return whether a URL has a scheme that a plug-in offers."""
     scheme = _SCHEME.match(url) if isinstance(url, str) else None
-    return bool(scheme and scheme[0] not in BUILT_IN_SCHEMES and scheme[0] in known_schemes())
+    if scheme is None or scheme[0] in BUILT_IN_SCHEMES:
+        return False
+    return scheme[0] in known_schemes() or bool(POSTGRES_SCHEME_PATTERN.fullmatch(scheme[0]))
 
 
 def is_plugin_store(store: Store) -> bool:

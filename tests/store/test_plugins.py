@@ -282,7 +282,7 @@ def test_the_last_try_ends_within_half_a_second_of_give_up_after(give_up_after):
     assert clock.monotonic() - begun <= give_up_after + 0.501
 
 
-@pytest.mark.parametrize("scheme", ["postgres", "postgresql"])
+@pytest.mark.parametrize("scheme", ["postgres", "postgresql", "postgis", "postgresql+own"])
 def test_an_installed_plugin_takes_precedence_over_the_postgres_store(install, scheme):
     install("own", **{scheme: f"{HERE}:BareStore"})
 

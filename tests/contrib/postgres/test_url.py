@@ -7,6 +7,7 @@ import pytest
 
 from buquet import ConfigurationError, StoreUnavailable, connect
 from buquet.contrib.postgres.url import parse_url
+from buquet.store.names import url_of
 from tests.support.ports import refusing_port
 
 
@@ -22,6 +23,35 @@ def test_other_parameters_go_to_libpq():
         "sslmode": "require",
         "options": "-c a",
     }
+
+
+@pytest.mark.parametrize(
+    "scheme",
+    ["postgresql+psycopg2", "postgres+pg8000", "postgresql+psycopg_async", "postgis", "psql"],
+)
+def test_the_schemes_of_sqlalchemy_and_django_are_accepted(scheme):
+    store = connect(f"{scheme}://ann:hunter2@db/shop").store
+
+    assert store.client is connect("postgresql://ann:hunter2@db/shop").store.client
+    assert url_of(store) == f"{scheme}://…@db/shop"
+
+
+@pytest.mark.parametrize(
+    ("written", "options"),
+    [
+        ("-csearch_path=x,y", "-csearch_path=x,y"),
+        ("-c search_path=x", "-c search_path=x"),
+        ("-c%20search_path%3Dx", "-c search_path=x"),
+        ("-c+search_path%3Dx+-c+timezone%3DGMT%2B3", "-c search_path=x -c timezone=GMT+3"),
+        ("-cjit%3Doff+--search_path%3Dx", "-cjit=off --search_path=x"),
+        ("-ctimezone%3DGMT+3", "-ctimezone=GMT+3"),
+        ("-c%20timezone%3DGMT+3", "-c timezone=GMT+3"),
+    ],
+)
+def test_options_may_be_written_as_for_sqlalchemy_or_libpq(written, options):
+    parameters = parse_url(f"postgres://db/shop?options={written}&password=a+b").libpq_parameters
+
+    assert (parameters["options"], parameters["password"]) == (options, "a+b")
 
 
 @pytest.mark.parametrize(
@@ -53,6 +83,8 @@ def test_a_table_name_that_is_not_a_plain_identifier_is_refused(table):
         ("ann:hunter2@db/shop\n", "one line"),
         ("db/shop?password=top&hunter2", "percent-encode"),
         ("db?password=top@hunter2", "percent-encode"),
+        ("ann:hunter2@db/shop?sslmode=require?table=mail", "with &"),
+        ("ann:hunter2@db/shop?options=-csearch_path=x?table=mail", "with &"),
         ("ann:hunter2@db/shop?tabel=mail", "parameter 'tabel'"),
         ("ann:hunter2@db/shop?max_connections=1", "max_connections must"),
     ],
