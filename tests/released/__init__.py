@@ -14,4 +14,5 @@ RELEASES = (
     "31cb4ca3",  # 0.7.0, format 3 with a journal, timed pauses and tenants
     "f10c27e3",  # 0.8.0, format 3 with the name of a custom store
     "da5b95b1",  # 0.9.0, format 3 with the planned times of scheduled runs
+    "c73faf53",  # 0.10.0, format 3, also in a PostgreSQL table
 )

@@ -6,8 +6,10 @@ It runs with the code of any release, so it uses only the public API, and asks w
 import logging
 import os
 import random
+import re
 import socket
 import sqlite3
+import subprocess
 import sys
 import threading
 import time
@@ -33,6 +35,7 @@ is_0_6_or_later = hasattr(Task, "declared_type")
 is_0_7_or_later = hasattr(Queue, "on_cancelled")
 is_0_8_or_later = find_spec("buquet.store.plugins") is not None
 is_0_9_or_later = hasattr(Task, "scheduled_for")
+is_0_10_or_later = is_0_9_or_later and find_spec("buquet.contrib.postgres") is not None
 
 
 def submit(name, task_type="mail", padding="", **options):
@@ -398,6 +401,58 @@ def fill_a_bucket():
         }
 
 
+def use_a_postgres_queue(queue):
+    from buquet import Registry
+
+    def submit_mail(name, padding="", **options):
+        return queue.submit("mail", {"name": name, "padding": padding}, **options).id
+
+    worker = Worker(queue)
+    worker.task("mail")(mail)
+    submit_mail("completed")
+    submit_mail("failed")
+    submit_mail("retrying", retry_policy=RetryPolicy(initial_seconds=1800, jitter=0))
+    worker.drain()
+    queue.cancel(submit_mail("cancelled"))
+    submit_mail("dependent", depends_on=submit_mail("pending", "zoë\0"))
+    submit_mail("large pending", LARGE)
+    submit_mail("unique", unique="user:17")
+    submit_mail("deadline", ttl=timedelta(minutes=3))
+    queue.submit_many([("mail", {"name": name}) for name in ("batch 1", "batch 2")])
+    queue.submit("fax", {"name": "paused"})
+    queue.pause("fax")
+    sync = Registry().task("sync", priority=7)(lambda shop: None)
+    starts_at = queue.now() + timedelta(minutes=30)
+    queue.schedules.save("daily", sync.prepare(12), every=timedelta(days=1), starts_at=starts_at)
+    queue.store.flush()
+
+
+def fill_a_postgres_table():
+    """Return the recording of a third queue, with its table as a real server describes it."""
+    import psycopg
+
+    from tests.support.postgres import postgres_programs, postgres_server
+
+    with (
+        postgres_server() as server,
+        Queue(open_store(server.url()), by="ann@host") as queue,
+        psycopg.connect(server.url()) as database,
+    ):
+        use_a_postgres_queue(queue)
+        command = [postgres_programs() / "pg_dump", "--schema-only", "--no-owner", server.url()]
+        dump = subprocess.check_output(command, text=True)
+        rows = database.execute(
+            "SELECT key, etag, (extract(epoch FROM modified) * 1e6)::bigint, body FROM buquet"
+        )
+        reported = {"now": queue.store.latest(), "schedules": list(queue.schedules)}
+        return {
+            "schema": re.findall(r"^(?:CREATE|ALTER) [^;]+", dump, re.MULTILINE),
+            "objects": {key: [etag, modified, body.decode()] for key, etag, modified, body in rows},
+            "tasks": {task.input["name"]: plain(task) for task in queue.list()},
+            "reported": plain(reported | {"paused": queue.paused()}),
+        }
+
+
 def crash_halfway():
     """Leave what only a bucket can hold, since it has no transactions: entries without a use."""
 
@@ -434,14 +489,16 @@ def use_features_since_0_6():
     forget_secrets()
     choose_queues()
     keep_progress()
-    bucket = {}
+    recordings = {}
     if is_0_7_or_later:
         pause_for_an_hour()
         submit_for_tenants()
-        bucket = {"bucket": fill_a_bucket()}
+        recordings["bucket"] = fill_a_bucket()
     if is_0_9_or_later:
         resubmit_a_scheduled_run()
-    return bucket
+    if is_0_10_or_later:
+        recordings["postgres"] = fill_a_postgres_table()
+    return recordings
 
 
 def record():
@@ -466,9 +523,9 @@ def record():
         ring_the_doorbell()
     if hasattr(queue, "copy_to"):  # it came with 0.5
         receive_a_copy()
-    bucket = use_features_since_0_6() if is_0_6_or_later else {}
+    other_queues = use_features_since_0_6() if is_0_6_or_later else {}
     crash_halfway()
-    return snapshot() | outbox | bucket | backup
+    return snapshot() | outbox | other_queues | backup
 
 
 def main():

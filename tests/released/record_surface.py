@@ -42,6 +42,7 @@ PATHS = (
     "buquet.contrib.django.worker.make_worker",
     "buquet.contrib.flask.Buquet",
     "buquet.contrib.otel.instrument",
+    "buquet.contrib.postgres.PostgresStore",
     "buquet.contrib.sqlalchemy.submit_on_commit",
     "buquet.errors",
     "buquet.process",
@@ -73,7 +74,7 @@ INTERNAL = re.compile(
 )
 """Members of public classes that are not for users, although no underscore says so."""
 
-SPECIAL = ("__init__", "__call__", "__enter__", "__exit__", "__iter__")
+SPECIAL = ("__init__", "__call__", "__enter__", "__exit__", "__iter__", "__contains__")
 URL = "sqlite:///queue.db"
 UNKNOWN = "00000000-0000-4000-8000-000000000000"
 
@@ -267,6 +268,7 @@ cancel --type later --dry-run
 cancel --type later
 resubmit FAILED
 resubmit COMPLETED --priority 1
+resubmit COMPLETED --timeout 1m
 archive COMPLETED
 replay --status failed --dry-run
 resubmit --status failed

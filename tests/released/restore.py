@@ -4,8 +4,10 @@ import sqlite3
 from contextlib import closing
 from datetime import UTC, datetime
 
+import psycopg
 from attrs import evolve
 
+from buquet.contrib.postgres import PostgresStore
 from buquet.store import MemoryStore
 from buquet.store.s3 import S3Store
 from buquet.store.sqlite import SqliteStore
@@ -42,6 +44,29 @@ def in_sqlite(recorded, clock, path):
             [(key, *row) for key, row in recorded["objects"].items()],
         )
     return SqliteStore(path, clock=clock)
+
+
+def in_postgres(recorded, clock, url):
+    """Create and fill the table as the release did, without any of today's code."""
+    with psycopg.connect(url) as database:
+        for statement in recorded["schema"]:
+            database.execute(statement)
+        for key, modified, body in objects(recorded):
+            etag = recorded["objects"][key][0]
+            database.execute(
+                "INSERT INTO buquet (key, etag, modified, body) VALUES (%s, %s, %s, %s)",
+                (key, etag, modified, body),
+            )
+    return BackdatedPostgresStore(url, clock=clock)
+
+
+class BackdatedPostgresStore(PostgresStore):
+    """Takes the time from the fake clock, since a server's clock can't be set."""
+
+    def now(self):
+        return self.clock.now()
+
+    latest = now
 
 
 def in_bucket(recorded, clock, server):

@@ -28,6 +28,7 @@ from tests.released import RELEASES, restore, typed_app
 from tests.released.snapshots import LARGE, load, plain, without_additions
 from tests.support.helpers import work
 from tests.support.marks import heavy
+from tests.support.postgres import postgres_server
 
 since_format_2 = pytest.mark.parametrize("release", RELEASES[1:])
 since_format_3 = pytest.mark.parametrize("release", RELEASES[2:])
@@ -38,6 +39,7 @@ since_0_6 = pytest.mark.parametrize("release", RELEASES[6:])
 since_0_7 = pytest.mark.parametrize("release", RELEASES[7:])
 since_0_8 = pytest.mark.parametrize("release", RELEASES[8:])
 since_0_9 = pytest.mark.parametrize("release", RELEASES[9:])
+since_0_10 = pytest.mark.parametrize("release", RELEASES[10:])
 # Four tests list, write conditionally and delete. The others show nothing more of a store.
 STORES = ["memory", "sqlite", "seaweed"]
 
@@ -527,6 +529,41 @@ def test_a_resubmitted_run_keeps_its_planned_time(old):
 
     assert old.tasks["resubmitted run"]["available_at"] != planned_time
     assert plain(old.get("resubmitted run").scheduled_for) == planned_time
+
+
+@pytest.fixture
+def old_on_postgres(release):
+    recorded = load("queues", release)["postgres"]
+    clock = restore.clock_of(recorded)
+    with (
+        postgres_server() as server,
+        closing(restore.in_postgres(recorded, clock, server.url())) as store,
+    ):
+        yield OldQueue(recorded, store)
+
+
+@since_0_10
+def test_its_postgres_table_opens_whole_and_its_tasks_run(old_on_postgres):
+    old = old_on_postgres
+    assert old.stored_keys() == sorted(old.recorded["objects"])
+    old.assert_unchanged()
+    assert_same(list(old.queue.schedules), old.reported["schedules"])
+    assert_same(old.queue.paused(), old.reported["paused"])
+    for status in TaskStatus:
+        expected = {name for name, task in old.tasks.items() if task["status"] == status}
+        assert {task.input["name"] for task in old.queue.list(status)} == expected
+    again = old.queue.submit("mail", old.tasks["unique"]["input"], unique="user:17")
+    assert again.id == old.id("unique")
+
+    old.clock.advance(minutes=31)
+    old.sweep()
+
+    assert [task.id for task in old.queue.list("expired")] == [old.id("deadline")]
+    due = {"pending", "large pending", "unique", "dependent", "retrying", "batch 1", "batch 2"}
+    old.assert_runs("mail", due)
+    old.assert_runs("fax", set())
+    assert old.run("sync") == [{"shop": 12}]
+    assert [task.priority for task in old.queue.list("completed", "sync")] == [7]
 
 
 @pytest.fixture
