@@ -9,7 +9,14 @@ from pathlib import Path
 from statistics import median
 
 FACTOR = 1.5
-SLACK = {"missed deadlines": 5, "start latency": 3, "hook delay": 5, "cost": 0.001}
+SLACK = {
+    "missed deadlines": 5,
+    "start latency": 3,
+    "hook delay": 5,
+    "cost": 0.001,
+    "innocent failures": 0,
+    "catch-up time": 10,
+}
 """A figure is worse if it exceeds `FACTOR` times the other figure, plus this."""
 
 RUN_COUNTS = (1, 3, 5)
@@ -45,13 +52,14 @@ def _run_in_child(package, plan, network_seed):
 
 def find_regressions(plan, run_old, run_new):
     """Describe each figure that is worse on the new version than on the old one."""
-    figures = [(phase, name) for phase in run_new(plan, 0) for name in SLACK]
+    figures = [(phase, name) for phase, names in run_new(plan, 0).items() for name in names]
     return worse_figures(figures, partial(run_old, plan), partial(run_new, plan))
 
 
 def find_lasting_trouble(plan, run):
     """Describe each figure that is still worse after the incidents than it is without them."""
-    figures = [("after", name) for name in SLACK if name != "cost"]  # catching up costs requests
+    # The cost is left out, because catching up takes requests.
+    figures = [("after", name) for name in run(plan, 0)["after"] if name != "cost"]
     calm_plan = plan.without_passing_incidents()
     return worse_figures(figures, partial(run, calm_plan), partial(run, plan))
 

@@ -6,7 +6,8 @@ from contextlib import suppress
 from functools import partial
 
 from buquet import Limit, Queue, StoreError, Sweeper, Worker
-from tests.compare.plans import LASTING_SLOWDOWN
+from buquet.testing import Crash
+from tests.compare.plans import CULPRIT_COUNTS, LASTING_SLOWDOWN
 from tests.fleet.capacity import Queueing, Throttling
 from tests.fleet.fleet import PRICES, new_fleet
 from tests.fleet.overload import bounded_fan_outs
@@ -21,6 +22,13 @@ OVERDUE_TASKS = 3000
 
 OVERDUE_TASKS_ON_SQLITE = 12_000
 """Simulated SQLite is so fast that a smaller backlog would be gone before the traffic starts."""
+
+OVERDUE_TASKS_WITH_SLOW_HOOK = 1500
+SLOW_HOOK_SECONDS = 0.3
+
+RESTART_SECONDS = 2
+SECONDS_BETWEEN_CULPRITS = 20
+EXPORT_SECONDS = 30
 
 NEVER = 99
 """The delay that is recorded for a start or a hook that hasn't happened when the run ends."""
@@ -39,6 +47,9 @@ class Deployment:
         self._workers = {}
         self._machine = {} if plan.shares_machine else None
         self._hook_delays = {}
+        self._started_at = None
+        self._overdue_count = 0
+        self._catch_up_seconds = []
         self._ends_at = defaultdict(float)
         self._on_next_read = []
         Worker(fleet.queue).task("urgent", **FEATURES[plan.feature])(fleet.handle)
@@ -49,18 +60,19 @@ class Deployment:
         server.delay = partial(self._delay, server.delay)
 
     def run(self):
-        """Return the figures for each phase, counting a task in the phase of its submit."""
+        """Return the figures by phase, counting a task in the phase of its submit."""
         self._start()
         for number, incident in enumerate(self.plan.incidents):
             delay = PHASE_SECONDS["before"] + number * SECOND_INCIDENT_DELAY
             self._after(delay, self._begin_incident, incident)
         durations = dict(PHASE_SECONDS)
+        durations["during"] += self.plan.extra_seconds
         if len(self.plan.incidents) > 1:
             durations["during"] += SECOND_INCIDENT_DELAY
         phases = {phase: self._send_traffic(seconds) for phase, seconds in durations.items()}
         self.fleet.run(max(self.plan.ttl, 60 if self.plan.has_bursts else 20))
         waits = self.fleet.waits
-        return {
+        figures = {
             phase: {
                 "missed deadlines": sum(task_id not in waits for task_id in ids["urgent"]),
                 "start latency": _percentile_90(waits, ids["plain"]),
@@ -69,19 +81,43 @@ class Deployment:
             }
             for phase, (ids, dollars) in phases.items()
         }
+        failed = self.fleet.queue.list(status="failed", limit=None)
+        figures["whole run"] = {
+            "innocent failures": sum(task.task_type != "culprit" for task in failed),
+            "catch-up time": round(self._catch_up_time()),
+        }
+        return figures
+
+    def _catch_up_time(self):
+        """Return how long nine tenths of the overdue backlog took, or else the whole run."""
+        count = int(0.9 * self._overdue_count)
+        if len(self._catch_up_seconds) < count:
+            return self._seconds_since_start()
+        return max(self._catch_up_seconds[:count], default=0)
+
+    def _seconds_since_start(self):
+        return (self.fleet.engine.now() - self._started_at).total_seconds()
+
+    def _count_overdue_tasks(self):
+        if "slow hook" in self.plan.incidents:
+            return OVERDUE_TASKS_WITH_SLOW_HOOK
+        if "weekend" in self.plan.incidents:
+            return OVERDUE_TASKS_ON_SQLITE if self.plan.store == "sqlite" else OVERDUE_TASKS
+        return 0
 
     def _start(self):
         fleet, plan = self.fleet, self.plan
-        if "weekend" in plan.incidents:  # the only incident that precedes the workers
-            count = OVERDUE_TASKS_ON_SQLITE if plan.store == "sqlite" else OVERDUE_TASKS
-            submit_overdue(fleet, count, task_type="urgent")
+        self._overdue_count = self._count_overdue_tasks()
+        if self._overdue_count:
+            submit_overdue(fleet, self._overdue_count, task_type="urgent")
+        self._started_at = fleet.engine.now()
         if plan.background == "long tasks":  # they fill the first worker, unless it is alone
             for _ in range(plan.threads[0] if len(plan.threads) > 1 else 2):
                 fleet.submit(600, "background")
         for number in range(len(plan.threads)):
             self._start_worker(number)
             if plan.has_bursts:
-                self._repeat(BURST_SECONDS, self._start_burst_unless_running, number)
+                self._repeat(BURST_SECONDS, self._start_unless_running, number)
             fleet.run(3 if number == 0 else 0.5)
         if plan.has_bursts:
             self._repeat(60, self._start_sweep)
@@ -98,11 +134,19 @@ class Deployment:
         )
         process.machine = self._machine
         worker.task("urgent", **FEATURES[self.plan.feature])(self.fleet.handle)
+        worker.task("culprit")(lambda seconds: self._crash(number, process, seconds))
         worker.queue.on_expired(self._note_expiry)
         self._start_command(process, partial(worker.run, burst=self.plan.has_bursts))
         self._workers[number] = process, worker
 
-    def _start_burst_unless_running(self, number):
+    def _crash(self, number, process, seconds):
+        self.fleet.bucket.clock.sleep(seconds)
+        if not self.plan.has_bursts:
+            self._after(RESTART_SECONDS, self._start_unless_running, number)
+        process.die()
+        raise Crash
+
+    def _start_unless_running(self, number):
         process, _ = self._workers[number]
         if process.is_dead:
             self._start_worker(number)
@@ -123,6 +167,10 @@ class Deployment:
 
     def _note_expiry(self, task):
         self._hook_delays[task.id] = (self.fleet.engine.now() - task.expires_at).total_seconds()
+        if task.expires_at < self._started_at:
+            self._catch_up_seconds.append(self._seconds_since_start())
+        if "slow hook" in self.plan.incidents:
+            self.fleet.bucket.clock.sleep(SLOW_HOOK_SECONDS)
 
     def _send_traffic(self, seconds):
         """Submit tasks at random moments. Return their ids by type, and the cost of that time."""
@@ -157,11 +205,25 @@ class Deployment:
                 fleet.engine.start(process, "stop", worker.stop)
                 self._start_worker(0)
             case "spike":
-                for _ in range(200):
-                    fleet.queue.submit("urgent", 1, ttl=self.plan.ttl)
+                self._submit_spike()
+            case "crashing task" | "crashing tasks":
+                self._submit_culprits(CULPRIT_COUNTS[incident])
             case "pause":
                 fleet.queue.pause()
                 self._after(INCIDENT_SECONDS, fleet.queue.resume)
+
+    def _submit_spike(self):
+        for _ in range(200):
+            self.fleet.queue.submit("urgent", 1, ttl=self.plan.ttl)
+
+    def _submit_culprits(self, count):
+        """Submit tasks that crash their workers and, if a thread is left, an innocent export."""
+        submit = self.fleet.queue.submit
+        if sum(self.plan.threads) > 1:
+            submit("background", EXPORT_SECONDS)
+        for number in range(count):
+            delay = 1 + number * SECONDS_BETWEEN_CULPRITS
+            self._after(delay, submit, "culprit", self.plan.crash_after)
 
     def _fault(self, usual_fault, request):
         while self._on_next_read and request.operation == "get" and "urgent" in request.key:

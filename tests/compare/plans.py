@@ -5,6 +5,9 @@ from typing import NamedTuple
 
 LASTING_SLOWDOWN = "lasting slowdown"
 
+CULPRIT_COUNTS = {"crashing task": 1, "crashing tasks": 3}
+"""For each of these incidents, how many tasks crash every worker that runs them."""
+
 INCIDENTS = (
     "hang",
     "hang during a read",
@@ -19,6 +22,8 @@ INCIDENTS = (
     "spike",
     "pause",
     "weekend",
+    *CULPRIT_COUNTS,
+    "slow hook",
 )
 
 
@@ -43,6 +48,10 @@ class Plan(NamedTuple):
     """How many seconds a slowdown adds to each request."""
     shares_machine: bool = False
     """Whether the workers run on one machine, where they notice each other's crashes."""
+    crash_after: float = 0.05
+    """For how many seconds a culprit runs before it crashes its worker."""
+    extra_seconds: float = 0
+    """How much longer than usual the phase `during` lasts."""
     seed: int = 0
     """The seed of the traffic."""
 
@@ -66,7 +75,7 @@ def draw(seed):
     choice = chance.choice
     first = INCIDENTS[seed % len(INCIDENTS)]
     second = choice([name for name in INCIDENTS if name != first])
-    return Plan(
+    plan = Plan(
         incidents=(first, second) if chance.random() < 1 / 3 else (first,),
         store=choice(["aws", "aws", "aws", "aws-slow", "sqlite", "queueing", "throttling"]),
         threads=choice([(8,), (8,), (8,), (2, 16), (8, 8), (8, 8), (4, 4, 4), (4,) * 8]),
@@ -80,3 +89,19 @@ def draw(seed):
         shares_machine=choice([False, True]),
         seed=seed,
     )
+    if first == "slow hook":  # only a fleet can share the hooks
+        plan = plan._replace(threads=choice([(4, 4, 4), (8,) * 4]))
+    if first in CULPRIT_COUNTS:  # crashes hurt most without peers, or if cron is the only restart
+        has_bursts = choice([False, True])
+        plan = plan._replace(
+            threads=choice([(1,), (8,), (8,), plan.threads]),
+            has_bursts=has_bursts,
+            background=choice(["none", "none", plan.background]),
+            rate=0.5,
+            ttl=30 if has_bursts else plan.ttl,
+            shares_machine=chance.random() < 3 / 4,
+        )
+    if CULPRIT_COUNTS.keys() & plan.incidents:
+        # Each of a culprit's four attempts may have to wait for a lease.
+        plan = plan._replace(crash_after=choice([0.05, 0.05, 2, 10]), extra_seconds=360)
+    return plan
