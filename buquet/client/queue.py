@@ -46,7 +46,9 @@ from buquet.ledger.ledger import Ledger
 from buquet.store import Store, open_store
 from buquet.store.base import with_defaults
 from buquet.store.location import is_bucket
+from buquet.store.names import redacted
 from buquet.store.patience import new_operation, with_shared_deadline
+from buquet.store.tracebacks import hiding_locals
 
 logger = logging.getLogger(__name__)
 
@@ -78,6 +80,7 @@ class Queue:
         chance: the source of random ids and jitter, for tests.
     """
 
+    @hiding_locals
     def __init__(
         self,
         store: Store,
@@ -89,7 +92,8 @@ class Queue:
         chance: random.Random | None = None,
     ) -> None:
         if isinstance(store, str):
-            raise ConfigurationError(f"Queue takes a store. For a URL, write connect({store!r}).")
+            url = redacted(store)
+            raise ConfigurationError(f"Queue takes a store. For a URL, write connect({url!r}).")
         self.store = store
         self.hooks = HookRunner(store.clock, by_loop=bool(immediate))
         metrics = lazy_metrics.load()
@@ -902,6 +906,7 @@ class Queue:
             return change.apply_to_one(task_id)
 
 
+@hiding_locals
 def connect(
     url: str | None = None,
     *,

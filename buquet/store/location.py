@@ -19,6 +19,7 @@ from buquet.store.base import Store
 from buquet.store.memory import MemoryStore
 from buquet.store.names import redacted, url_of
 from buquet.store.plugins import is_plugin_url, known_schemes, open_plugin_store
+from buquet.store.tracebacks import hiding_locals
 
 # boto3, which loads on first use, needs this module. Python refuses it once the main thread ends.
 with suppress(RuntimeError):
@@ -73,6 +74,7 @@ class Location:
     prefix: str = ""
 
 
+@hiding_locals
 def open_store(
     url: str | None = None,
     *,
@@ -151,6 +153,7 @@ def plugin_url_in(options: Mapping[str, Any]) -> str | None:
     return url if is_plugin_url(url) and url == url.strip(" ") else None
 
 
+@hiding_locals
 def full_url_at(options: Mapping[str, Any]) -> str:
     """Return `full_url_of` the store that these options name.
 

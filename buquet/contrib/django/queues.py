@@ -27,6 +27,7 @@ from buquet.handlers.handler import Handler
 from buquet.handlers.hooks import Hook, TaskHooks
 from buquet.store.location import full_url_at
 from buquet.store.names import full_url_of, url_of
+from buquet.store.tracebacks import hiding_locals
 from buquet.testing import sandbox
 
 DEFAULT_SQLITE_FILE = "queue.db"
@@ -92,6 +93,7 @@ class _TestAwareHookList(list[Any]):
             self.remove(hook)
 
 
+@hiding_locals
 def open_queue(options: Mapping[str, Any], alias: str = DEFAULT_ALIAS) -> Queue:
     """Return the queue that options of `connect` name. Nothing is sent or opened yet.
 
