@@ -95,6 +95,8 @@ class BucketStore(Store, Forkable):
     def client(self) -> Any:
         """This process's client. It is created on first use, and again after a fork."""
         detect_unhooked_fork()
+        if (client := self._process_client) is not None:
+            return client
         with taking_turns((id(self), "client")):
             if self._process_client is None:
                 self._process_client = self.create_client()

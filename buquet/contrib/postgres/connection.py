@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import selectors
-import threading
-from collections.abc import Mapping, Sequence
-from concurrent.futures import Future
-from typing import Any
+from collections.abc import Sequence
+from typing import Any, NamedTuple
 
 import psycopg
 from psycopg import pq
@@ -16,11 +14,10 @@ from buquet.contrib.postgres.errors import RolledBack
 
 Row = tuple[bytes, ...]
 
-CONNECT_TIMEOUT_SECONDS = 10
-
 _PRELUDE = b"""SELECT extract(epoch FROM clock_timestamp()),
     set_config('lock_timeout', $1, true),
     set_config('enable_sort', 'off', true),
+    CASE current_setting('jit', true) WHEN 'on' THEN set_config('jit', 'off', true) END,
     CASE current_setting('synchronous_commit')
         WHEN 'off' THEN set_config('synchronous_commit', 'local', true) END"""
 """Reads the server's time, and changes these settings for one transaction:
@@ -29,47 +26,51 @@ _PRELUDE = b"""SELECT extract(epoch FROM clock_timestamp()),
   locked table would use up all its connections.
 - If the statistics predate a backlog, the planner would sort the whole backlog for each page of a
   listing, instead of following the index.
+- If a listing has to sort anyway, its plan looks so costly that the server would compile it first.
 - With asynchronous commits, a server crash could lose a submit or undo a claim.
 """
+
+_SCHEMA_OF_TABLE = b"SELECT relnamespace::regnamespace FROM pg_class WHERE oid = to_regclass($1)"
+"""The server quotes the schema's name wherever SQL requires that."""
+
+
+class Statement(NamedTuple):
+    """A statement to run."""
+
+    query: str
+    values: Sequence[bytes]
+    table_to_locate: str | None
+    """A table whose schema is looked up afterwards, in the same transaction."""
+
+
+class Response(NamedTuple):
+    """The result of a statement."""
+
+    server_time: float
+    rows: list[Row]
+    quoted_schema: str | None
 
 
 class Connection(psycopg.Connection[Any]):
     """A connection that keeps no state between transactions, so that it works with PgBouncer."""
 
+    _has_responded = False
+
     def __del__(self, *_: Any) -> None:
         """Don't warn of an open connection. `pgconn` closes itself, except in a forked child."""
-
-    @classmethod
-    def open_in_background(cls, parameters: Mapping[str, Any]) -> Future[Connection]:
-        """Connect in a thread, since `connect_timeout` is coarse and doesn't cover DNS lookups."""
-        future: Future[Connection] = Future()
-        defaults = {
-            "connect_timeout": CONNECT_TIMEOUT_SECONDS,
-            "fallback_application_name": "buquet",
-        }
-        settings: dict[str, Any] = {**defaults, **parameters, "client_encoding": "UTF8"}
-
-        def connect() -> None:
-            try:
-                future.set_result(cls.connect(**settings))
-            except Exception as error:  # noqa: BLE001 -- raised in the thread that waits
-                future.set_exception(error.with_traceback(None))  # its frames hold the password
-
-        try:
-            threading.Thread(target=connect, name="buquet-connect", daemon=True).start()
-        except RuntimeError:  # Python is exiting, and starts no more threads
-            connect()
-        return future
 
     def is_usable(self) -> bool:
         """Return False if either side has closed this idle connection, as after a restart."""
         return not (self.closed or self._is_ready(selectors.EVENT_READ, 0))
 
-    def run(self, query: str, values: Sequence[bytes], timeout: float) -> tuple[float, list[Row]]:
-        """Run a statement as one transaction, in one round trip. Return the server's time and rows.
+    def run(self, statement: Statement, timeout: float, stall_timeout: float | None) -> Response:
+        """Run a statement as one transaction, in one round trip.
+
+        With a `stall_timeout`, a reused connection must answer the prelude within that time. That
+        tells a dead connection from a slow statement or a long upload, which come after it.
 
         Raises:
-            TimeoutError: if the connection is silent for `timeout` seconds.
+            TimeoutError: if the connection is silent for too long.
             RolledBack: if the server reports an error.
             psycopg.Error: if the connection breaks.
         """
@@ -77,26 +78,39 @@ class Connection(psycopg.Connection[Any]):
         libpq.enter_pipeline_mode()
         lock_timeout = 0.8 * timeout  # so that the server gives up first, with a clear outcome
         libpq.send_query_params(_PRELUDE, [b"%dms" % max(1000 * lock_timeout, 1)])
-        formats = [pq.Format.BINARY] * len(values)
-        libpq.send_query_params(query.encode(), values, None, formats, pq.Format.BINARY)
-        libpq.pipeline_sync()
+        prelude_timeout = timeout
+        if stall_timeout and self._has_responded:
+            prelude_timeout = min(stall_timeout, timeout)
+            libpq.send_flush_request()
+        self._send(statement)
         while libpq.flush():
-            self._wait(selectors.EVENT_READ | selectors.EVENT_WRITE, timeout)
-        results = self._read_results(timeout)
+            events = selectors.EVENT_READ | selectors.EVENT_WRITE
+            self._wait(events, prelude_timeout if libpq.is_busy() else timeout)
+        results = self._read_results(prelude_timeout, timeout)
+        self._has_responded = True
         for result in results:
             if result.status == pq.ExecStatus.FATAL_ERROR:
                 message = result.error_field(pq.DiagnosticField.MESSAGE_PRIMARY) or b""
                 sqlstate = result.error_field(pq.DiagnosticField.SQLSTATE) or b""
                 raise RolledBack(message.decode(errors="replace"), sqlstate.decode())
-        prelude, statement = map(_rows_of, results)
-        return float(prelude[0][0]), statement
+        prelude, rows = map(_rows_of, results[:2])
+        schemas = _rows_of(results[2]) if statement.table_to_locate else []
+        return Response(float(prelude[0][0]), rows, schemas[0][0].decode() if schemas else None)
 
-    def _read_results(self, timeout: float) -> list[PGresult]:
+    def _send(self, statement: Statement) -> None:
+        query, values, table_to_locate = statement
+        formats = [pq.Format.BINARY] * len(values)
+        self.pgconn.send_query_params(query.encode(), values, None, formats, pq.Format.BINARY)
+        if table_to_locate:
+            self.pgconn.send_query_params(_SCHEMA_OF_TABLE, [table_to_locate.encode()])
+        self.pgconn.pipeline_sync()
+
+    def _read_results(self, prelude_timeout: float, timeout: float) -> list[PGresult]:
         """Read up to the end of the transaction, since even the commit can fail."""
         results: list[PGresult] = []
         while self.pgconn.status == pq.ConnStatus.OK:
             if self.pgconn.is_busy():
-                self._wait(selectors.EVENT_READ, timeout)
+                self._wait(selectors.EVENT_READ, timeout if results else prelude_timeout)
             elif result := self.pgconn.get_result():
                 if result.status == pq.ExecStatus.PIPELINE_SYNC:
                     return results

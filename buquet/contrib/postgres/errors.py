@@ -15,10 +15,17 @@ from buquet import (
 
 READ_ONLY = "25006"
 
+_OUTAGE = (StoreUnavailable, "Check the server, and try again.")
+_REPLICA = (StoreMisconfigured, "Use the primary server's URL, not a read-only replica's.")
+_FAILOVER = (
+    StoreUnavailable,
+    "Try again after the failover, and check that the URL has target_session_attrs=read-write.",
+)
+
 _BY_SQLSTATE = {
     "42501": (StoreAccessDenied, "Grant the privileges that docs/postgres.md lists."),
     "3F000": (StoreNotFound, "Create the schema, and grant the role USAGE on it."),
-    READ_ONLY: (StoreMisconfigured, "Use the primary server's URL, not a read-only replica's."),
+    READ_ONLY: _REPLICA,
     "42|23": (StoreMisconfigured, "If the table isn't buquet's, choose another with ?table=."),
     "22|54": (StoreRefused, "Check the table's definition and the database's encoding."),
     "XX": (StoreError, "Check the server's log."),
@@ -32,7 +39,7 @@ _BY_MESSAGE = {
     ),
     'database ".*" does not|no such database': (StoreNotFound, "Create it, or correct the URL."),
     "certificate|support SSL|(invalid|bad) .*value": (StoreMisconfigured, "Check the URL."),
-    "session is read-only|in hot standby": _BY_SQLSTATE[READ_ONLY],
+    "session is read-only|in hot standby": _REPLICA,
 }
 
 
@@ -44,7 +51,7 @@ class RolledBack(Exception):
         self.sqlstate = sqlstate
 
 
-def to_store_error(error: Exception, table: str) -> StoreError:
+def to_store_error(error: Exception, table: str, *, has_several_hosts: bool) -> StoreError:
     """Return the `StoreError` for a failed try, with the server's message and some advice."""
     message = " ".join(str(error).split()).rstrip(".?")
     code = error.sqlstate if isinstance(error, RolledBack) else None
@@ -52,7 +59,8 @@ def to_store_error(error: Exception, table: str) -> StoreError:
         matches = [each for start, each in _BY_SQLSTATE.items() if re.match(start, code)]
     else:
         matches = [each for words, each in _BY_MESSAGE.items() if re.search(words, message)]
-    kind, advice = matches[0] if matches else (StoreUnavailable, "Check the server, and try again.")
+    diagnosis = matches[0] if matches else _OUTAGE
+    kind, advice = _FAILOVER if diagnosis is _REPLICA and has_several_hosts else diagnosis
     problem = kind(f"Can't use the PostgreSQL table {table!r}: {message}. {advice}")
     problem.code = code
     return problem

@@ -8,119 +8,116 @@ from __future__ import annotations
 
 import os
 import threading
-from collections import deque
-from collections.abc import Iterator, Mapping
-from concurrent.futures import Future, wait
-from contextlib import contextmanager
-from typing import Any
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import Any, TypeVar
 from weakref import WeakValueDictionary
 
-from attrs import define
-
+from buquet.contrib.postgres.attempt import Attempt
 from buquet.contrib.postgres.connection import Connection
 from buquet.contrib.postgres.errors import READ_ONLY, RolledBack
 from buquet.store import is_heartbeat
+
+T = TypeVar("T")
 
 MAX_IDLE_SECONDS = 60
 """Firewalls silently drop idle connections, so a request on an older one might hang."""
 
 
-@define
-class _Slot:
-    """Holds one connection, or an attempt to connect, which the next request can take over."""
+class _Lender:
+    """Lends connections in order of arrival. With a semaphore, busy threads could starve others.
 
-    attempt: Future[Connection] | None = None
-    used_at: float = 0.0
+    A signal handler may raise an exception, or submit a task, at any point. So threads share no
+    lock, each change is one atomic operation, and a connection that gets lost is simply replaced.
+    """
 
-    @property
-    def connection(self) -> Connection | None:
-        if self.attempt and self.attempt.done() and not self.has_failed:
-            return self.attempt.result()
+    def __init__(self, parameters: Mapping[str, Any], size: int) -> None:
+        self._parameters = parameters
+        self._size = size
+        self._idle: list[Attempt] = []
+        self._line: list[threading.Lock] = []
+        """A lock for each request to wait on. The first `size` requests may use a connection."""
+
+    def lend(self, use: Callable[[Connection], T], timeout: float, now: float) -> T:
+        # Not a context manager, whose `__exit__` could be interrupted before its first line.
+        turn = threading.Lock()
+        turn.acquire()
+        try:
+            try:
+                self._join_line(turn, timeout)
+                return self._use_connection(use, timeout, now)
+            finally:
+                self._leave_line(turn)
+        except BaseException:
+            self._leave_line(turn)  # in case the first call was interrupted
+            raise
+
+    def _join_line(self, turn: threading.Lock, timeout: float) -> None:
+        self._line.append(turn)
+        if turn not in self._line[: self._size] and not turn.acquire(timeout=timeout):
+            raise TimeoutError("all connections of this process are busy")
+
+    def _leave_line(self, turn: threading.Lock) -> None:
+        if turn in self._line:
+            self._line.remove(turn)
+        for admitted in self._line[: self._size]:
+            if admitted.locked():
+                with suppress(RuntimeError):  # another thread has just released it
+                    admitted.release()
+
+    def _use_connection(self, use: Callable[[Connection], T], timeout: float, now: float) -> T:
+        attempt = self._take_idle(now) or Attempt(self._parameters)
+        attempt.used_at = now
+        try:
+            connection = attempt.wait(timeout)
+        except TimeoutError:
+            self._idle.append(attempt)
+            raise
+        try:
+            result = use(connection)
+        except BaseException as error:
+            if isinstance(error, RolledBack) and error.sqlstate != READ_ONLY:
+                self._idle.append(attempt)
+            else:
+                attempt.close()
+                self.close_idle()  # after a failover, the others lead to the old server too
+            raise
+        self._idle.append(attempt)
+        return result
+
+    def _take_idle(self, now: float) -> Attempt | None:
+        while attempt := self._pop_idle():
+            if attempt.is_pending:  # an earlier try has timed out on it
+                attempt.hedge()
+                return attempt
+            is_recent = now - attempt.used_at < MAX_IDLE_SECONDS
+            if is_recent and attempt.connection and attempt.connection.is_usable():
+                return attempt
+            attempt.close()
         return None
 
-    @property
-    def has_failed(self) -> bool:
-        return bool(self.attempt and self.attempt.done() and self.attempt.exception())
-
-    def close(self) -> None:
-        if connection := self.connection:
-            connection.close()
-
-
-class _SlotQueue:
-    """Lends slots in order of arrival. With a semaphore, busy threads could starve the others."""
-
-    def __init__(self, size: int) -> None:
-        self._lock = threading.RLock()  # a signal handler may submit a task
-        self._idle = [_Slot() for _ in range(size)]
-        self._waiting: deque[Future[_Slot]] = deque()
-
-    @contextmanager
-    def lend(self, timeout: float) -> Iterator[_Slot]:
-        turn: Future[_Slot] = Future()
+    def _pop_idle(self) -> Attempt | None:
         try:
-            with self._lock:
-                if self._idle:
-                    turn.set_result(self._idle.pop())
-                else:
-                    self._waiting.append(turn)
-            if not (turn.done() or wait([turn], timeout).done):
-                raise TimeoutError("all connections of this process are busy")
-            yield turn.result()
-        finally:
-            with self._lock:
-                if turn.done():
-                    self._pass_on(turn.result())
-                elif turn in self._waiting:
-                    self._waiting.remove(turn)
-
-    def _pass_on(self, slot: _Slot) -> None:
-        if self._waiting:
-            self._waiting.popleft().set_result(slot)
-        elif slot.has_failed:  # if the server is full, the next request should use an open one
-            self._idle.insert(0, slot)
-        else:
-            self._idle.append(slot)
+            return self._idle.pop()
+        except IndexError:
+            return None
 
     def close_idle(self) -> None:
-        with self._lock:
-            for slot in self._idle:
-                slot.close()
+        while attempt := self._pop_idle():
+            attempt.close()
 
 
 class Pool:
     """Up to `size` connections, which open on demand. One of them is reserved for heartbeats."""
 
     def __init__(self, parameters: Mapping[str, Any], size: int) -> None:
-        self._parameters = parameters
-        self._for_heartbeats = _SlotQueue(1)
-        self._for_others = _SlotQueue(size - 1)
+        self._for_heartbeats = _Lender(parameters, 1)
+        self._for_others = _Lender(parameters, size - 1)
 
-    @contextmanager
-    def connection(self, timeout: float, now: float) -> Iterator[Connection]:
-        """Lend a connection. Wait up to `timeout` seconds for a slot, and as long to connect."""
-        slots = self._for_heartbeats if is_heartbeat() else self._for_others
-        with slots.lend(timeout) as slot:
-            connection = slot.connection
-            is_recent = now - slot.used_at < MAX_IDLE_SECONDS
-            slot.used_at = now
-            if not (connection and is_recent and connection.is_usable()):
-                connection = self._connect(slot, timeout)
-            try:
-                yield connection
-            except BaseException as error:
-                if not isinstance(error, RolledBack) or error.sqlstate == READ_ONLY:
-                    slot.close()
-                    slots.close_idle()  # after a failover, the others lead to the old server too
-                raise
-
-    def _connect(self, slot: _Slot, timeout: float) -> Connection:
-        if slot.attempt is None or slot.attempt.done():
-            slot.close()
-            slot.attempt = Connection.open_in_background(self._parameters)
-        if not wait([slot.attempt], timeout).done:
-            raise TimeoutError("no response while connecting")
-        return slot.attempt.result()
+    def lend(self, use: Callable[[Connection], T], timeout: float, now: float) -> T:
+        """Call `use` with a connection. Wait `timeout` seconds for a turn, and again to connect."""
+        lender = self._for_heartbeats if is_heartbeat() else self._for_others
+        return lender.lend(use, timeout, now)
 
     def close(self) -> None:
         """Close the idle connections. The pool can still be used."""

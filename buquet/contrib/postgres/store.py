@@ -6,16 +6,19 @@ import re
 import secrets
 from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
+from functools import partial
 from typing import Any
 
 import psycopg
 
 from buquet import StoreError, StoreUnavailable, StoreUnclear
-from buquet.contrib.postgres.connection import Row
+from buquet.contrib.postgres.connection import Connection, Row, Statement
 from buquet.contrib.postgres.errors import RolledBack, to_store_error
 from buquet.contrib.postgres.pool import Pool, shared_pool
 from buquet.contrib.postgres.url import parse_url
 from buquet.store import PAGE, BucketStore, Conflict, Listed, Stored
+from buquet.store.bucket import is_committing
+from buquet.store.tracebacks import hiding_locals
 
 CREATE_TABLE = """CREATE TABLE {table} (
     key text COLLATE "C" PRIMARY KEY,
@@ -46,16 +49,21 @@ NO_SUCH_TABLE = "42P01"
 TABLE_EXISTS = ("42P07", "42710", "23505")
 """The errors for a process that loses the race to create the table."""
 
+MIN_STALL_SECONDS = 2.0
+STALL_SHARE = 0.4
+"""A silent connection is replaced after this share of `give_up_after`, or `MIN_STALL_SECONDS`."""
+
 
 class PostgresStore(BucketStore):
     """A store that keeps its objects in one PostgreSQL table, which the first write creates.
 
     Args:
-        url: a `postgres://` or `postgresql://` URL. Its parameters `table` and `max_connections`
-            are for buquet, and all others for libpq.
+        url: a URL such as `postgresql://user:password@host/database`. Its parameters `table` and
+            `max_connections` are for buquet, and all others for libpq.
         options: `give_up_after`, `clock` and `on_request`, as for `buquet.store.BucketStore`.
     """
 
+    @hiding_locals
     def __init__(self, url: str, **options: Any) -> None:
         self._target = parse_url(url)
         self._quoted_table = ".".join(f'"{name}"' for name in self._target.table.split("."))
@@ -125,27 +133,30 @@ class PostgresStore(BucketStore):
 
     def _request(self, request: str, query: str, values: Sequence[str | bytes]) -> Sequence[Row]:
         """Run a statement, and retry it where that is safe."""
-        statement = query.format(table=self._quoted_table)
         encoded = [each.encode() if isinstance(each, str) else each for each in values]
         pool: Pool = self.client
+        # The caller of a commit checks whether an unclear write took effect, and else repeats it.
+        can_resend = request != "put" or query == UPSERT or is_committing.get()
+        is_sent = False
         is_unclear = False
         problems = []
+
+        def run(timeout: float, started_at: float, connection: Connection) -> Sequence[Row]:
+            nonlocal is_sent
+            is_sent = True
+            waited = self.clock.monotonic() - started_at
+            seconds_left = max(timeout - waited, timeout / 3)
+            stall_timeout = self._stall_timeout(seconds_left) if can_resend else None
+            return self._run(connection, query, encoded, seconds_left, stall_timeout)
+
         for timeout in self.try_timeouts(request):
             started_at = self.clock.monotonic()
             is_sent = False
             try:
                 # Leave time for the statement, or a busy pool would make every write time out.
-                with pool.connection(timeout / 3, started_at) as connection:
-                    is_sent = True
-                    sent_at = self.clock.monotonic()
-                    seconds_left = max(timeout - (sent_at - started_at), timeout / 3)
-                    server_time, rows = connection.run(statement, encoded, seconds_left)
+                return pool.lend(partial(run, timeout, started_at), timeout / 3, started_at)
             except (RolledBack, psycopg.Error, OSError) as error:
-                problems.append(to_store_error(error, self._target.table))
-            else:
-                elapsed = self.clock.monotonic() - sent_at
-                self.note_server_time(datetime.fromtimestamp(server_time, UTC), elapsed)
-                return rows
+                problems.append(self._to_store_error(error))
             # Without a SQLSTATE, the server hasn't confirmed a rollback.
             is_unclear |= request == "put" and is_sent and not problems[-1].code
             # If a conditional write did take effect, its retry would report a conflict.
@@ -154,3 +165,35 @@ class PostgresStore(BucketStore):
         if is_unclear:
             raise StoreUnclear(f"A write may or may not have taken effect. {problems[-1]}")
         raise problems[-1]
+
+    def _run(
+        self,
+        connection: Connection,
+        query: str,
+        values: Sequence[bytes],
+        timeout: float,
+        stall_timeout: float | None,
+    ) -> Sequence[Row]:
+        """Run a statement once, and learn the server's time and the table's schema from it."""
+        table = self._quoted_table
+        has_schema = "." in table
+        statement = Statement(query.format(table=table), values, None if has_schema else table)
+        sent_at = self.clock.monotonic()
+        response = connection.run(statement, timeout, stall_timeout)
+        elapsed = self.clock.monotonic() - sent_at
+        self.note_server_time(datetime.fromtimestamp(response.server_time, UTC), elapsed)
+        # Behind a pooler, the next transaction may inherit another client's search_path.
+        if response.quoted_schema and self._quoted_table == table:
+            self._quoted_table = f"{response.quoted_schema}.{table}"
+        return response.rows
+
+    def _stall_timeout(self, timeout: float) -> float | None:
+        """Return when to replace a silent connection, if that gains time for a second try."""
+        if self.give_up_after is None:  # there is time for another try after the full timeout
+            return None
+        seconds = max(STALL_SHARE * self.give_up_after, MIN_STALL_SECONDS)
+        return seconds if timeout - seconds > seconds / 2 else None
+
+    def _to_store_error(self, error: Exception) -> StoreError:
+        target = self._target
+        return to_store_error(error, target.table, has_several_hosts=target.has_several_hosts)

@@ -103,6 +103,48 @@ def test_queues_in_different_tables_are_separate(postgres, url):
         assert [task.input for task in connect(f"{url}?table={name}").list()] == [name]
 
 
+@pytest.mark.parametrize("schema", ["public", '"user"', '"A ""b"".{c} $1; é"'])
+def test_a_store_keeps_to_the_schema_in_which_it_found_or_created_its_table(postgres, url, schema):
+    def set_search_path(path):
+        postgres.run(url, f"ALTER DATABASE {url.rpartition('/')[2]} SET search_path = {path}")
+        creator.close()
+
+    creator, finder = open_store(url), open_store(url)
+    postgres.run(url, f"CREATE SCHEMA IF NOT EXISTS {schema}; CREATE SCHEMA tenant")
+    set_search_path(schema)
+    creator.put("a", b"1")
+    set_search_path(f"tenant, {schema}")
+    assert finder.get("missing") is None
+
+    set_search_path("tenant")
+    finder.close()
+
+    assert creator.get("a").body == finder.get("a").body == b"1"
+    postgres.run(url, f"DROP TABLE {schema}.buquet")
+    finder.put("b", b"2")
+    assert postgres.run(url, f"SELECT key FROM {schema}.buquet") == "b"
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize("path", ["tenant", "''"])
+def test_the_search_path_that_another_client_leaves_in_pgbouncer_is_ignored(postgres, url, path):
+    postgres.run(url, "CREATE SCHEMA tenant")
+    with pgbouncer(postgres) as port:
+        pooled = url.replace(f":{postgres.port}/", f":{port}/")
+        queue = connect(pooled, give_up_after=10)
+        task = queue.submit("mail")
+        for _ in range(2):  # once for each server connection
+            postgres.run(pooled, f"SET search_path = {path}")
+
+        child = multiprocessing.get_context("fork").Process(target=queue.submit, args=("mail",))
+        child.start()
+        child.join(60)
+        at_once(lambda _: queue.submit("mail"), threads=4)
+
+        assert queue.get(task.id).status == "pending"
+    assert len(list(connect(url).list())) == 6
+
+
 def test_ten_processes_start_together_on_an_empty_database(
     postgres, url, queue, admin, monkeypatch
 ):
@@ -198,6 +240,15 @@ def test_writes_wait_for_the_disk_whatever_the_servers_default(postgres, url, de
     open_store(f"{url}?options=-c%20synchronous_commit%3D{default}").put("a", b"")
 
     assert postgres.run(url, "SELECT setting FROM buquet") == used
+
+
+def test_the_server_does_not_compile_statements(postgres, url):
+    view = "SELECT current_setting('jit') AS key, now() AS modified"
+    postgres.run(url, f"CREATE VIEW buquet AS {view}")
+
+    [setting] = open_store(f"{url}?options=-cjit%3Don").list("")
+
+    assert setting.key == "off"
 
 
 def test_requests_are_counted(url):
