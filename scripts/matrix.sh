@@ -35,7 +35,7 @@ lowest_quick_tests=(
 )
 lowest_long_tests=(
     tests/cli/test_{help,exit_codes}.py
-    tests/contrib/{test_large_commits,test_sqlalchemy,postgres/test_store}.py
+    tests/contrib/{test_alembic,test_large_commits,test_sqlalchemy,postgres/test_store}.py
     tests/released/test_surface.py
     tests/store/s3/test_{s3,boto3,errors,https}.py
 )
@@ -49,6 +49,7 @@ install() {
         uv pip compile --python "$folder" pyproject.toml --all-extras --no-deps \
             --resolution lowest-direct --no-header --no-annotate
         echo "werkzeug==2.3.0" # the test client of Flask 2.3.0 works with no other
+        echo "alembic==1.13.0" # no extra installs it
     else
         echo "django~=$versions.0"
     fi | tee "$folder/wanted.txt"

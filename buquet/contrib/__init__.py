@@ -1,1 +1,1 @@
-"""Integrations: Django, Flask, OpenTelemetry, PyInstaller, SQLAlchemy."""
+"""Integrations: Alembic, Django, Flask, OpenTelemetry, PyInstaller, SQLAlchemy."""

@@ -29,7 +29,7 @@ from weakref import ReferenceType, WeakKeyDictionary, WeakSet, ref
 
 import click
 from attrs import evolve
-from flask import Flask, current_app, has_app_context, request_started
+from flask import Flask, appcontext_pushed, current_app, has_app_context, request_started
 from flask.cli import ScriptInfo, with_appcontext
 
 from buquet.client import hints
@@ -38,6 +38,7 @@ from buquet.client.queue import Queue, connect
 from buquet.client.registry import Registry
 from buquet.client.submit import slow_loops
 from buquet.concurrency.fork import renew_lock_after_fork
+from buquet.contrib.alembic_loading import protect_queues_from_alembic
 from buquet.contrib.flask_loading import load_app, pass_app_to_children
 from buquet.errors import ConfigurationError
 from buquet.events.hooks import as_worker_thread, has_caller
@@ -58,6 +59,9 @@ CONFIG_PREFIX = "BUQUET_"
 """The prefix of configuration keys. The name of an option of `connect` follows it."""
 
 WORKER_IMPORT_PATH = "buquet.contrib.flask:worker"
+
+# Alembic's env.py may import the app's modules without creating an app.
+protect_queues_from_alembic()
 
 
 class _AppQueueCache:
@@ -154,6 +158,9 @@ class Buquet(Registry):
         app.extensions["buquet"] = self
         app.cli.add_command(_command)
         request_started.connect(slow_loops.end_loop, app)
+        protect_queues_from_alembic()
+        # A factory may import Flask-Migrate after this call.
+        appcontext_pushed.connect(protect_queues_from_alembic, app)
         if _has_sqlalchemy():  # now, since its listeners can't be added while other threads commit
             import buquet.contrib.sqlalchemy_sessions  # noqa: F401, PLC0415
         self._queue_of(app)

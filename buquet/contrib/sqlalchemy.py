@@ -17,11 +17,13 @@ from attrs import define, field
 from sqlalchemy import event
 from sqlalchemy.engine import Connection
 from sqlalchemy.orm import Session, SessionTransaction, scoped_session
+from sqlalchemy.pool import Pool
 
 from buquet.client.capture import capture, require_prepared, store
 from buquet.client.intake import NewTask
 from buquet.client.on_commit import DirectCall, describe_unstored, is_remote, names_of, store_calls
 from buquet.client.queue import Queue
+from buquet.contrib.alembic_loading import protect_queues_from_alembic
 from buquet.errors import StoreError, StoreUnavailable, SubmitUnclear
 
 __all__ = ["submit_on_commit"]
@@ -33,6 +35,10 @@ POSTGRESQL_IN_FAILED_TRANSACTION = 3
 
 this_thread = threading.local()
 """Its `commits` counts the commits of all sessions in the current thread."""
+
+protect_queues_from_alembic()
+# A program may import Alembic later, but it needs a connection to generate a migration.
+event.listen(Pool, "checkout", protect_queues_from_alembic)
 
 
 @define

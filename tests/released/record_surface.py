@@ -35,6 +35,7 @@ MODULES = ("buquet", "buquet.testing", "buquet.store", "buquet.dashboard", "buqu
 PATHS = (
     "buquet.cli.logs.JsonFormatter",
     "buquet.cli.logs.TaskFilter",
+    "buquet.contrib.alembic",
     "buquet.contrib.django.admin.TaskAdmin",
     "buquet.contrib.django.backend.BuquetBackend",
     "buquet.contrib.django.models.Task",
