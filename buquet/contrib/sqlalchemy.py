@@ -17,7 +17,6 @@ from attrs import define, field
 from sqlalchemy import event
 from sqlalchemy.engine import Connection
 from sqlalchemy.orm import Session, SessionTransaction, scoped_session
-from sqlalchemy.pool import Pool
 
 from buquet.client.capture import capture, require_prepared, store
 from buquet.client.intake import NewTask
@@ -37,8 +36,6 @@ this_thread = threading.local()
 """Its `commits` counts the commits of all sessions in the current thread."""
 
 protect_queues_from_alembic()
-# A program may import Alembic later, but it needs a connection to generate a migration.
-event.listen(Pool, "checkout", protect_queues_from_alembic)
 
 
 @define

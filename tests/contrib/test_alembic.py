@@ -157,7 +157,7 @@ def create_app():
     return app
 """
 
-MIGRATE_INSIDE_A_CONTEXT = """
+MIGRATE_FROM_A_SCRIPT = """
 import os, sys
 from flask import Flask
 from flask_sqlalchemy import SQLAlchemy
@@ -170,8 +170,9 @@ Buquet(app)
 with app.app_context():
     db.engine.connect().close()
     assert not sys.modules.keys() & {"alembic", "mako", "buquet.contrib.alembic"}
-    import flask_migrate
-    flask_migrate.Migrate(app, db)
+import flask_migrate
+flask_migrate.Migrate(app, db)
+with app.app_context():
     flask_migrate.init()
     flask_migrate.migrate()
 """
@@ -233,7 +234,7 @@ def test_flask_db_keeps_the_queues_of_several_databases(python, url, tmp_path):
 def test_alembic_is_not_imported_for_the_app_but_is_noticed_later(python, url):
     create_queue(url)
 
-    output = python("-c", MIGRATE_INSIDE_A_CONTEXT)
+    output = python("-c", MIGRATE_FROM_A_SCRIPT)
 
     assert "No changes in schema detected" in output
     assert KEPT in output
