@@ -25,6 +25,7 @@ OVERDUE_TASKS_ON_SQLITE = 12_000
 
 OVERDUE_TASKS_WITH_SLOW_HOOK = 1500
 SLOW_HOOK_SECONDS = 0.3
+MAX_CATCH_UP_SECONDS = 600
 
 RESTART_SECONDS = 2
 SECONDS_BETWEEN_CULPRITS = 20
@@ -84,15 +85,17 @@ class Deployment:
         failed = self.fleet.queue.list(status="failed", limit=None)
         figures["whole run"] = {
             "innocent failures": sum(task.task_type != "culprit" for task in failed),
-            "catch-up time": round(self._catch_up_time()),
+            "catch-up time": round(self._finish_catch_up()),
         }
         return figures
 
-    def _catch_up_time(self):
-        """Return how long nine tenths of the overdue backlog took, or else the whole run."""
+    def _finish_catch_up(self):
+        """Run until nine tenths of the overdue backlog have had their hooks. Return the time."""
         count = int(0.9 * self._overdue_count)
-        if len(self._catch_up_seconds) < count:
-            return self._seconds_since_start()
+        while len(self._catch_up_seconds) < count:
+            if self._seconds_since_start() > MAX_CATCH_UP_SECONDS:
+                return MAX_CATCH_UP_SECONDS
+            self.fleet.run(5)
         return max(self._catch_up_seconds[:count], default=0)
 
     def _seconds_since_start(self):
