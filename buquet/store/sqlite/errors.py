@@ -62,6 +62,11 @@ def is_busy(error: BaseException | None) -> bool:
     return _primary_code(error) in _BUSY_CODES
 
 
+def is_table_missing(error: sqlite3.Error) -> bool:
+    """Return whether buquet's table was dropped after a connection had found it."""
+    return str(error).startswith("no such table") and str(error).endswith("buquet_objects")
+
+
 def is_full(error: Exception) -> bool:
     """Return whether the disk is full."""
     return _primary_code(error) == sqlite3.SQLITE_FULL
