@@ -119,12 +119,20 @@ class Candidate(NamedTuple):
     """Whether the entry has been found stale before, and is still listed."""
     waits_for: WaitReason | None = None
     """Why the batch waits until `not_before`. It is set only if the batch's tasks have several
-    limit keys and none of those has room, or if they are suspects that wait for another."""
+    limit keys and none of those has room, or if they wait because of crashes."""
     tenant: str = ""
     """The digest of the tasks' tenant, once the candidate is in the table; empty without `fair`."""
     is_recovered: bool = False
     """Whether a task has just been recovered from a dead worker. It has waited for its turn once,
     so the batch goes before the backlog."""
+
+    @property
+    def can_wait(self) -> bool:
+        """Whether the batch has neither a deadline nor a recovered task.
+
+        This must be the same for a whole lane, or its first batch would hold back the others.
+        """
+        return self.entry.expires is None and not self.is_recovered
 
     @classmethod
     def listed(cls, entry: Entry, modified: datetime, polled_at: float = 0.0) -> Candidate:

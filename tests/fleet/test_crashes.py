@@ -1,11 +1,15 @@
 """A crash costs no other task its deadline, whether or not a task has caused it."""
 
+from datetime import timedelta
 from functools import partial
 from unittest import mock
 
 import pytest
+from attrs import evolve
 
 from buquet import Limit, TaskStatus, Worker
+from buquet.core.keys import batch_id_of_task
+from buquet.core.transitions import change_tasks
 from buquet.testing import Crash
 from tests.fleet.fleet import new_fleet
 from tests.simulation.engine import current
@@ -14,6 +18,7 @@ from tests.support.marks import heavy
 from tests.support.planted_faults import caught
 
 SUSPECTS = "worker.scheduler.limits.suspects"
+WAITS = "worker.scheduler.choosing.crash_waits"
 
 
 @pytest.fixture(params=["aws", heavy("sqlite")])
@@ -35,7 +40,19 @@ class Supervisor:
         self._process, worker = self._fleet.add_worker(**self._options)
         self._process.machine = self._machine
         worker.task("culprit")(self._crash_after)
-        self._fleet.engine.start(self._process, "main", worker.run)
+        worker.task("hungry")(partial(self._use_memory, []))
+        self._fleet.engine.start(self._process, "main", partial(self._run, worker))
+
+    def _run(self, worker):
+        worker.run()
+
+    def _use_memory(self, sizes, size):
+        sizes.append(size)
+        for _ in range(12):
+            self._fleet.bucket.clock.sleep(1)
+            if sum(sizes) > 100:
+                self._crash_after(0)
+        sizes.remove(size)
 
     def _crash_after(self, seconds):
         self._fleet.bucket.clock.sleep(seconds)
@@ -51,6 +68,27 @@ class Supervisor:
         for _ in range(times):
             self._fleet.run(15)
             self.kill()
+
+
+class Cron(Supervisor):
+    """Starts a burst each minute, on the same machine."""
+
+    def _run(self, worker):
+        self._fleet.engine.at(self._fleet.engine.time + 60, self._start)
+        worker.run(burst=True)
+
+    def kill(self):
+        self._process.die()
+
+
+def submit_suspect(fleet, seconds, crashes=2, **options):
+    """Submit a task that counts as crashed, although its last change wasn't a recovery."""
+    task_id = fleet.submit(seconds, **options)
+    change = partial(evolve, lost_count=crashes, retry_count=crashes, attempt=crashes)
+    fleet.queue.ledger.change(
+        batch_id_of_task(task_id), lambda batch, facts: change_tasks(batch, facts, change)
+    )
+    return task_id
 
 
 def run_until_starts(fleet, count):
@@ -75,6 +113,157 @@ def test_culprit_fails_and_all_bystanders_complete(fleet, seconds, rate):
 
     assert statuses(fleet, [culprit_id]) == {TaskStatus.FAILED}
     assert statuses(fleet, [export_id, *stream_ids]) == {TaskStatus.COMPLETED}
+    # The rule for last attempts would save the export even if it ran beside the culprit again.
+    assert fleet.queue.get(export_id).lost_count == 2
+
+
+@pytest.mark.parametrize(("threads", "seconds"), [(8, 0.1), (1, 0.1), (1, 3)])
+def test_bursts_run_other_tasks_between_crashes(fleet, threads, seconds):
+    culprit_id = fleet.submit(0, "culprit")
+    Cron(fleet, threads=threads)
+    fleet.run(1)
+
+    stream_ids = fleet.traffic(0.15, 300, seconds, ttl=90)
+    fleet.run(60)
+
+    assert statuses(fleet, [culprit_id]) == {TaskStatus.FAILED}
+    assert statuses(fleet, stream_ids) == {TaskStatus.COMPLETED}
+
+
+@pytest.mark.parametrize("count", [3, heavy(30)])
+def test_replacements_run_other_tasks_between_crashes(fleet, count):
+    culprit_ids = [submit_suspect(fleet, 0, task_type="culprit") for _ in range(count)]
+    Supervisor(fleet, threads=1)
+
+    stream_ids = fleet.traffic(1, 20 * count, 0.1, ttl=10)
+    fleet.run(20)
+
+    assert statuses(fleet, culprit_ids) == {TaskStatus.FAILED}
+    assert statuses(fleet, stream_ids) == {TaskStatus.COMPLETED}
+
+
+@pytest.mark.parametrize(("count", "gap", "ttl"), [(2, 40, 600), (6, 25, None), heavy(20, 9, None)])
+@pytest.mark.parametrize("seconds", [2, 10])
+def test_export_completes_beside_several_culprits(fleet, seconds, count, gap, ttl):
+    Supervisor(fleet)
+    export_id = fleet.submit(60)
+
+    culprit_ids = []
+    for _ in range(count):
+        culprit_ids.append(fleet.submit(seconds, "culprit", ttl=ttl))
+        fleet.run(gap)
+    fleet.run(120 + 30 * count)
+
+    assert statuses(fleet, [export_id]) == {TaskStatus.COMPLETED}
+    assert statuses(fleet, culprit_ids) == {TaskStatus.FAILED}
+
+
+def test_suspect_waits_for_a_task_that_has_crashed_once(fleet):
+    submit_suspect(fleet, 20, crashes=1, task_type="culprit", ttl=600)
+    export_id = submit_suspect(fleet, 30, crashes=3)
+
+    Supervisor(fleet)
+    fleet.run(150)
+
+    assert statuses(fleet, [export_id]) == {TaskStatus.COMPLETED}
+
+
+def test_task_that_fits_in_memory_only_alone_completes(fleet):
+    Supervisor(fleet)
+    large_id = fleet.submit(100, "hungry")
+
+    small_ids = fleet.traffic(0.4, 120, 1, task_type="hungry")
+    fleet.run(120)
+
+    assert fleet.queue.get(large_id).lost_count == 3
+    assert statuses(fleet, [large_id, *small_ids]) == {TaskStatus.COMPLETED}
+
+
+@pytest.mark.usefixtures("small_table")
+@pytest.mark.parametrize("limits", [None, {"limit": Limit("api", concurrency=6)}], ids=str)
+def test_only_tasks_with_deadlines_start_beside_a_last_attempt(fleet, limits):
+    suspect_id = submit_suspect(fleet, 90, crashes=3)
+    with mock.patch("buquet.worker.run.pool.logger") as logger:
+        Supervisor(fleet, limits=limits)
+        fleet.run(15)
+
+    held_ids = [fleet.submit(0, priority=1) for _ in range(100)]
+    held_ids.append(submit_suspect(fleet, 0, crashes=1))
+    held, urgent = fleet.queue.submit_many([("work", 0), ("work", 0, {"ttl": 15})])
+    urgent_ids = [urgent.id, submit_suspect(fleet, 0, crashes=1, ttl=15)]
+    urgent_ids += fleet.traffic(1, 20, ttl=15)
+    fleet.run(15)
+    reads_before = fleet.workers[-1]._run.dispatcher.reads
+    fleet.run(30)
+
+    assert "tasks without a deadline wait" in logger.warning.call_args.args[0]
+    assert fleet.waits.keys() == {suspect_id, *urgent_ids}
+    assert fleet.workers[-1]._run.dispatcher.reads - reads_before <= 12
+    fleet.run(45)
+    assert statuses(fleet, [suspect_id, held.id, *held_ids]) == {TaskStatus.COMPLETED}
+
+
+def test_last_attempt_waits_for_a_long_task_for_only_a_minute(fleet):
+    fleet.submit(3600)
+    suspect_id = submit_suspect(fleet, 1, crashes=3)
+    Supervisor(fleet)
+
+    stream_ids = fleet.traffic(1, 60)
+    fleet.run(15)
+
+    assert fleet.waits[suspect_id] > 60
+    assert statuses(fleet, [suspect_id, *stream_ids]) == {TaskStatus.COMPLETED}
+
+
+def test_tasks_start_again_when_a_waiting_last_attempt_is_cancelled(fleet):
+    fleet.submit(3600)
+    suspect_id = submit_suspect(fleet, 1, crashes=3)
+    Supervisor(fleet)
+    fleet.run(10)
+    other_id = fleet.submit(0)
+    fleet.run(10)
+    assert other_id not in fleet.waits
+
+    fleet.queue.cancel(suspect_id)
+    fleet.run(10)
+
+    assert other_id in fleet.waits
+
+
+@pytest.mark.parametrize("ttl", [3, 30])
+def test_suspect_does_not_wait_beyond_its_deadline(fleet, ttl):
+    submit_suspect(fleet, 3600, crashes=1)
+    suspect_id = submit_suspect(fleet, 1, crashes=3, ttl=ttl)
+
+    Supervisor(fleet)
+    fleet.run(35)
+
+    assert statuses(fleet, [suspect_id]) == {TaskStatus.COMPLETED}
+
+
+@pytest.mark.parametrize("crashes", [1, 2, 3])
+def test_burst_runs_a_crashed_task_that_is_its_only_task_without_delay(fleet, crashes):
+    task_id = submit_suspect(fleet, 0, crashes)
+
+    Cron(fleet)
+    fleet.run(2)
+
+    assert statuses(fleet, [task_id]) == {TaskStatus.COMPLETED}
+
+
+@pytest.mark.parametrize(
+    "settings", [{"max_tasks": 3}, {"max_time": timedelta(seconds=4)}, {}], ids=str
+)
+def test_suspect_runs_during_a_long_backlog_even_in_a_short_run(fleet, settings):
+    suspect_id = submit_suspect(fleet, 0)
+    fleet.submit_batch([1] * 100, ttl=86400)
+    process, worker = fleet.add_worker(threads=1)
+    worker.settings = evolve(worker.settings, **settings)
+
+    fleet.engine.start(process, "main", worker.run)
+    fleet.run(70)
+
+    assert statuses(fleet, [suspect_id]) == {TaskStatus.COMPLETED}
 
 
 @pytest.mark.parametrize("limits", [None, {"limit": Limit("api", concurrency=6)}], ids=str)
@@ -160,6 +349,24 @@ def test_recovered_tasks_go_before_a_long_backlog(fleet, size, limits):
     assert fleet.waits.keys() == lost_ids
 
 
+@pytest.mark.parametrize("limits", [None, {"limit": Limit("api", concurrency=8)}], ids=str)
+@pytest.mark.parametrize(("count", "size"), [(20, 1), (3, 50), (1500, 1)])
+def test_burst_runs_recovered_tasks_before_a_backlog_without_deadlines(fleet, count, size, limits):
+    Worker(fleet.queue).task("work", **limits or {})(fleet.handle)
+    for _ in range(count):
+        fleet.queue.submit_many([("work", 600)] * size)
+    cron = Cron(fleet, limits=limits)
+    fleet.run(5)
+    lost_ids = set(fleet.waits)
+    fleet.waits.clear()
+
+    cron.kill()
+    fleet.run(60)
+
+    assert len(lost_ids) == 8
+    assert fleet.waits.keys() == lost_ids
+
+
 @pytest.mark.parametrize(
     "fault",
     [
@@ -181,6 +388,44 @@ def test_recovered_tasks_go_before_a_long_backlog(fleet, size, limits):
             f"{SUSPECTS}.Suspects.end",
             lambda end, suspects, task, _now: end(suspects, task, 0),
             test_a_row_of_suspects_leaves_time_for_other_tasks,
+        ),
+        caught(
+            "other tasks get no head start",
+            f"{WAITS}.HEAD_START_SECONDS",
+            0,
+            test_bursts_run_other_tasks_between_crashes,
+        ),
+        caught(
+            "a burst gives no head start after one crash",
+            f"{WAITS}.CrashWaits.begin_head_start",
+            lambda begin, waits, seconds, is_burst: begin(waits, seconds, is_burst=False),
+            test_bursts_run_other_tasks_between_crashes,
+            threads=1,
+        ),
+        caught(
+            "the head start ends before the tasks with deadlines have run",
+            f"{WAITS}.CrashWaits.deadline_task_ran",
+            returns(None),
+            test_bursts_run_other_tasks_between_crashes,
+            seconds=3,
+        ),
+        caught(
+            "a suspect starts beside a task that has crashed once",
+            f"{WAITS}.HOLD_SECONDS",
+            0,
+            test_suspect_waits_for_a_task_that_has_crashed_once,
+        ),
+        caught(
+            "a last attempt starts beside running tasks",
+            f"{WAITS}.LONG_TASK_SECONDS",
+            0,
+            test_task_that_fits_in_memory_only_alone_completes,
+        ),
+        caught(
+            "tasks without a deadline start beside a last attempt",
+            f"{SUSPECTS}.is_on_last_attempt",
+            returns(False),
+            test_task_that_fits_in_memory_only_alone_completes,
         ),
         caught(
             "a replacement doesn't wait for the retry delay",

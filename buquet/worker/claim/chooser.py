@@ -10,7 +10,6 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from datetime import datetime
-from itertools import filterfalse
 from operator import attrgetter
 
 from attrs import define, field
@@ -20,7 +19,7 @@ from buquet.core.model import Batch, Task, TaskStatus
 from buquet.handlers.limit import LimitKey
 from buquet.worker.dispatcher import Dispatcher
 from buquet.worker.handlers import HandlerRegistry
-from buquet.worker.jobs import Claim, is_suspect
+from buquet.worker.jobs import Claim
 from buquet.worker.messages import Candidate, WaitReason, recovered_among
 from buquet.worker.scheduler import Scheduler
 
@@ -55,8 +54,7 @@ class TaskChooser:
         tasks = [task for task in batch.active if task.is_available_at(now)]
         if any(map(_lost_count, tasks)):
             with self._dispatcher.scheduling() as scheduler:
-                if scheduler.suspect_wait():
-                    tasks = list(filterfalse(is_suspect, tasks))
+                tasks = list(scheduler.crash_waits.startable(tasks))
         if tasks and batch.task_type.startswith(DJANGO_PREFIX):
             # Import the function first. The task may name it by an alias, and a pause of the
             # function applies only once its handler is known.
@@ -104,11 +102,10 @@ class TaskChooser:
         pending = [task for task in pending if not _is_paused(scheduler, task)]
         if not pending:
             return candidate
-        due = [task for task in pending if task.is_available_at(now)]
-        if any(map(is_suspect, due)) and (wait := scheduler.suspect_wait()):
-            due = list(filterfalse(is_suspect, due))
-            if not due:
-                candidate = _waiting_for_suspect(candidate, pending, now.timestamp() + wait)
+        available = [task for task in pending if task.is_available_at(now)]
+        due = scheduler.crash_waits.startable(available)
+        if available and not due:
+            candidate = _postponed_for_crashes(scheduler, candidate, pending)
         next_tasks = recovered_among(due) or due
         needs_free_thread = bool(due) and all(map(scheduler.needs_free_thread, next_tasks))
         candidate = candidate._replace(kind=pending[0].kind, needs_free_thread=needs_free_thread)
@@ -136,14 +133,26 @@ class TaskChooser:
         return limit.key if limit else ""
 
 
-def _waiting_for_suspect(candidate: Candidate, pending: Sequence[Task], until: float) -> Candidate:
-    """Postpone a batch whose due tasks are all suspects that can't start yet (see `is_suspect`).
+def _postponed_for_crashes(
+    scheduler: Scheduler, candidate: Candidate, pending: Sequence[Task]
+) -> Candidate:
+    """Postpone a batch whose due tasks all have to wait because of crashes.
 
     Otherwise, idle threads would read the batch over and over without claiming anything.
     """
-    others_due_at = [task.available_at.timestamp() for task in pending if not is_suspect(task)]
-    not_before = max(candidate.not_before, min(until, candidate.deadline, *others_due_at))
-    return candidate._replace(not_before=not_before, waits_for=WaitReason.NOT_CLAIMING)
+    now = candidate.modified
+    until = candidate.deadline
+    for task in pending:
+        if task.is_available_at(now):
+            until = min(until, now.timestamp() + scheduler.crash_waits.postpone(task))
+        else:
+            until = min(until, task.available_at.timestamp())
+    return candidate._replace(
+        not_before=max(candidate.not_before, until),
+        waits_for=WaitReason.NOT_CLAIMING,
+        # In an ordinary lane, a suspect would be held back along with the tasks that wait for it.
+        is_recovered=any(map(_lost_count, pending)),
+    )
 
 
 def _is_paused(scheduler: Scheduler, task: Task) -> bool:

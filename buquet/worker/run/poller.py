@@ -201,7 +201,10 @@ class Poller:
         if self.has_stuck_hooks():
             return False
         with self._dispatcher.scheduling() as scheduler:
-            return self._dispatcher.is_idle() and not scheduler.burst_status().must_go_on
+            if not self._dispatcher.is_idle():
+                return False
+            scheduler.crash_waits.burst_idle()
+            return not scheduler.burst_status().must_go_on
 
     def _begin_scan(self, kind: ScanKind, *, whole: bool = False) -> PageRequest | None:
         with self._dispatcher.scheduling() as scheduler:

@@ -27,7 +27,14 @@ from buquet.worker.execute.runner import Runner
 from buquet.worker.execute.tracebacks import exc_info
 from buquet.worker.execute.watchdog import TimedAttempt, TimedCall, Watchdog
 from buquet.worker.heartbeat import Heartbeat
-from buquet.worker.jobs import Claim, Outcome, is_suspect, must_run_alone, released
+from buquet.worker.jobs import (
+    Claim,
+    Outcome,
+    is_on_last_attempt,
+    is_suspect,
+    must_run_alone,
+    released,
+)
 from buquet.worker.messages import Candidate, WaitReason
 from buquet.worker.run.threads import Group, Threads
 from buquet.worker.settings import Settings
@@ -212,13 +219,16 @@ class Pool:
                 task.lost_count,
             )
         elif is_suspect(task):
-            logger.warning(
+            message = (
                 "Task %s (%s) has been through %d crashes, so it is a suspect. This worker starts "
-                "no other suspect until it finishes.",
-                task.id,
-                task.name,
-                task.lost_count,
+                "no other suspect until it finishes."
             )
+            if is_on_last_attempt(task):
+                message += (
+                    " This is its last attempt, so tasks without a deadline wait too. If it causes "
+                    "the crashes, cancel it or use isolate=True."
+                )
+            logger.warning(message, task.id, task.name, task.lost_count)
             # Other tasks are held back for a suspect's first seconds. The poll loop must plan to
             # wake the other threads afterwards.
             self._dispatcher.timer.wake()

@@ -226,7 +226,7 @@ class Run:
             try:
                 self.is_stoppable = True
                 self._start_threads()
-                recover_from_crashes(self._context, stop)
+                recover_from_crashes(self._context, stop, self._settings.max_tasks)
                 if self.heartbeat.control.has_schedules:  # this worker may end before it sweeps
                     self._plan_schedules()
                 if self._burst and self._settings.prune_after:

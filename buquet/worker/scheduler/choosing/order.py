@@ -79,6 +79,7 @@ class Order:
         verdict = self._rules.verdict(
             candidate.kind,
             candidate.limit,
+            batch=candidate,
             ending_claims=ending_claims,
             batches_being_read=self._load.batches_being_read.values(),
         )

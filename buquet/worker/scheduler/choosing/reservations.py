@@ -21,6 +21,7 @@ from buquet.worker.scheduler.backlog.lanes import NO_TENANT
 from buquet.worker.scheduler.backlog.ready_queue import Choice, MayStart, ReadyQueue
 from buquet.worker.scheduler.backlog.round_robin import RoundRobin
 from buquet.worker.scheduler.backlog.table import Table
+from buquet.worker.scheduler.choosing.crash_waits import CrashWaits
 from buquet.worker.scheduler.choosing.old_task_quota import OldTaskQuota
 from buquet.worker.scheduler.choosing.order import Order
 from buquet.worker.scheduler.limits.grants import Grants
@@ -55,6 +56,7 @@ class Reservations:
 
     _load: Load
     _order: Order
+    _crash_waits: CrashWaits
     _quota: OldTaskQuota
     _table: Table
     _queue: ReadyQueue
@@ -139,6 +141,9 @@ class Reservations:
         A task whose worker has died goes first, but is claimed only for a free thread. After two
         deaths, no other task starts together with it. So another crash affects few tasks.
         """
+        tasks = self._crash_waits.startable(tasks)
+        if not tasks:
+            return []
         tasks = recovered_among(tasks) or tasks
         prefetchable_tasks: list[Task] = []
         unprefetchable_tasks: list[Task] = []
@@ -166,7 +171,7 @@ class Reservations:
         spare_threads = max(free_threads - len(chosen_tasks), 0)
         ordinary_tasks = [task for task in unprefetchable_tasks if not is_suspect(task)]
         chosen_tasks += ordinary_tasks[:spare_threads]
-        if chosen_tasks or self._load.has_tasks_to_start or self._rules.suspect_wait():
+        if chosen_tasks or self._load.has_tasks_to_start:
             return chosen_tasks
         return [task for task in unprefetchable_tasks if is_suspect(task)][:1]
 
@@ -259,6 +264,8 @@ class Reservations:
     def attempt_ended(self, claim: Claim, seconds: float, other_claims: Collection[Claim]) -> None:
         """Record that an attempt is over or won't start. After a suspect, others may start."""
         self._rules.end_attempt(claim.task)
+        if claim.task.expires_at and claim.started_at is not None:
+            self._crash_waits.deadline_task_ran(claim.task, claim.started_at, seconds)
         self._quota.count_time(seconds, is_old=claim.is_old)
         has_tenants = claim.tenant or self._round_robin.heaps
         if has_tenants and claim.started_at is not None:

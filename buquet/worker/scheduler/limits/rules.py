@@ -64,9 +64,9 @@ class Rules:
         self._grants = grants
         self._local_limits: dict[str, LocalLimit] = {}
         self._now = 0.0
-        self._monotonic = 0.0
+        self.monotonic = 0.0
         self._may_claim = False
-        self._suspects = Suspects()
+        self.suspects = Suspects()
 
     def verdict(
         self,
@@ -74,6 +74,7 @@ class Rules:
         limit: str = "",
         *,
         is_waiting: bool = False,
+        batch: Candidate | None = None,
         ending_claims: Collection[Claim] = (),
         batches_being_read: Collection[Candidate] = (),
         at: float | None = None,
@@ -84,6 +85,7 @@ class Rules:
             kind: the task's kind.
             limit: the key of its shared limit, if it has one.
             is_waiting: whether it waits for dependencies.
+            batch: its batch, which may have to wait for a suspect if it has no deadline.
             ending_claims: those that end with the write that would claim it, and leave it room.
             batches_being_read: those that other threads are reading. Each needs room for one task.
             at: the time that its claim will carry, if that is not the present.
@@ -107,19 +109,18 @@ class Rules:
             needed_room = sum(
                 self.local_limit(batch.kind) is local_limit for batch in batches_being_read
             )
-            room = local_limit.room(self._monotonic, freed_room) - needed_room
+            room = local_limit.room(self.monotonic, freed_room) - needed_room
             if room <= 0:
                 return MayStartVerdict(
-                    WaitReason.LOCAL_LIMIT, self._now + local_limit.opens_in(self._monotonic)
+                    WaitReason.LOCAL_LIMIT, self._now + local_limit.opens_in(self.monotonic)
                 )
             verdict = MayStartVerdict(room=min(room, verdict.room))
-        if (hold_seconds := self._suspects.holds_others_until - self._monotonic) > 0:
+        suspects = self.suspects
+        is_held = self.monotonic < suspects.requires_deadline_until and batch and batch.can_wait
+        held_until = suspects.requires_deadline_until if is_held else suspects.holds_others_until
+        if (hold_seconds := held_until - self.monotonic) > 0:
             return MayStartVerdict(WaitReason.NOT_CLAIMING, self._now + hold_seconds)
         return verdict if self._may_claim else MayStartVerdict(WaitReason.NOT_CLAIMING)
-
-    def suspect_wait(self) -> float:
-        """Return how many seconds a suspect has to wait because of another; 0 if it may start."""
-        return self._suspects.seconds_to_wait(self._monotonic)
 
     def is_limited(self, kind: str) -> bool:
         """Return whether a kind has a shared limit, or a limit per process."""
@@ -159,12 +160,12 @@ class Rules:
         """Return whether a task of another kind has run ten times as long as this kind takes."""
         if claim.kind == kind or claim.started_at is None:
             return False
-        return self._monotonic - claim.started_at > 10 * self._expected_seconds(kind)
+        return self.monotonic - claim.started_at > 10 * self._expected_seconds(kind)
 
     def running_urgent_seconds(self) -> float:
         """Return how long the running tasks that are not old have taken so far, in all."""
         starts = (claim.started_at for claim in self.claims if not claim.is_old)
-        return sum(max(self._monotonic - start, 0) for start in starts if start is not None)
+        return sum(max(self.monotonic - start, 0) for start in starts if start is not None)
 
     def _expected_seconds(self, kind: str) -> float:
         mean = self._usage.durations.get(kind, 1.0)  # a second for a kind that has not run yet
@@ -220,7 +221,7 @@ class Rules:
     ) -> None:
         """Set the time, the worker's claims, and whether its lease and state allow more."""
         self._now = now
-        self._monotonic = monotonic
+        self.monotonic = monotonic
         self.claims = claims
         self._may_claim = may_claim
 
@@ -233,7 +234,7 @@ class Rules:
         self._running_seconds.clear()
         for claim in self.claims:
             if claim.started_at is not None:
-                self._running_seconds[claim.kind] += self._monotonic - claim.started_at
+                self._running_seconds[claim.kind] += self.monotonic - claim.started_at
 
     def set_handlers(self, handlers: Mapping[str, Handler]) -> None:
         """Set the handlers, by kind, and derive their limits."""
@@ -248,17 +249,17 @@ class Rules:
         """Count tasks of one kind against its per-process limit. A negative count is a refund."""
         local_limit = self.local_limit(kind) if self._local_limits else None
         if local_limit:
-            local_limit.take(count, self._monotonic)
+            local_limit.take(count, self.monotonic)
 
     def begin_suspect(self, task: Task) -> None:
         """Hold other tasks back for a suspect, at most until `end_attempt` is called for it."""
-        self._suspects.begin(task, self._monotonic)
+        self.suspects.begin(task, self.monotonic)
 
     def end_attempt(self, task: Task) -> None:
         """Stop holding other tasks back, if `task` is the running suspect."""
         # Most tasks have never been through a crash, and can skip this call.
         if task.lost_count:
-            self._suspects.end(task, self._monotonic)
+            self.suspects.end(task, self.monotonic)
 
 
 def deadline_of(task: Task) -> float:
