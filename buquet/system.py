@@ -13,7 +13,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 from buquet.clock import SystemClock
 from buquet.errors import ConfigurationError
@@ -85,6 +85,13 @@ def start_with_socket(
     return subprocess.Popen(
         command, env=environment, stdin=subprocess.DEVNULL, pass_fds=[end.fileno()], process_group=0
     )
+
+
+def kill_process_group(leader_pid: int) -> None:
+    """Kill whatever a process from `start_with_socket` has left running, except on Windows."""
+    if sys.platform != "win32":
+        with suppress(ProcessLookupError, PermissionError):  # macOS refuses a group of zombies
+            os.killpg(leader_pid, signal.SIGKILL)
 
 
 def open_inherited_socket(descriptor: int) -> socket.socket:

@@ -43,6 +43,7 @@ from buquet.process.stopping import (
 )
 from buquet.worker import health
 from buquet.worker.execute.processes import describe_exit, python_command
+from buquet.worker.jobs import HEAD_START_SECONDS
 from buquet.worker.signals import signal_handlers
 
 logger = logging.getLogger(__name__)
@@ -320,8 +321,10 @@ class Supervisor:
                 *numbers,
             )
 
-    def _on_exit(self, slot: SupervisedProcess, code: int) -> None:
-        self._read_messages(slot)
+    def _clean_up_after(self, slot: SupervisedProcess, code: int) -> None:
+        if slot.process is not None and slot.announced_exit_code != code:
+            # The subprocesses of its handlers would overlap with the retries of their tasks.
+            system.kill_process_group(slot.process.pid)
         if slot.lifeline is not None:
             slot.lifeline.close()
         slot.process = None
@@ -330,6 +333,10 @@ class Supervisor:
         exporter.drop_gauges(self._environment(slot.number))
         # A deadline left in the past would make the loop spin, and count the others as frozen.
         slot.kill_at = math.inf
+
+    def _on_exit(self, slot: SupervisedProcess, code: int) -> None:
+        self._read_messages(slot)
+        self._clean_up_after(slot, code)
         if self._is_stopping:
             self._record_exit_during_stop(slot, code)
         elif code == exits.FAILED and not (slot.announced_exit_code or self._has_had_message):
@@ -340,9 +347,7 @@ class Supervisor:
             )
             self._stop_with(exits.USAGE_ERROR)
         elif slot.announced_exit_code != code:
-            if self.service.burst:  # its tasks may have to wait for its lease
-                self._exit_code = max(self._exit_code, BURST_LEFT_TASKS)
-            self._restart_later(slot, code)
+            self._on_crash(slot, code)
         elif code == RESTART_REQUESTED:
             slot.start_at = None if slot.has_successor else self.clock.monotonic()
         elif code in (DONE, BURST_LEFT_TASKS) and self.service.burst:
@@ -352,6 +357,15 @@ class Supervisor:
             self._stop_with(code)
         else:
             self._restart_later(slot, code)
+
+    def _on_crash(self, slot: SupervisedProcess, code: int) -> None:
+        if self.service.burst:  # its tasks may have to wait for its lease
+            self._exit_code = max(self._exit_code, BURST_LEFT_TASKS)
+        # Suspects crash one process after another, just after its head start. If the delay kept
+        # growing, other tasks would expire while no process is running.
+        if self.clock.monotonic() - slot.spawned_at >= HEAD_START_SECONDS:
+            slot.failures = 0
+        self._restart_later(slot, code)
 
     def _stop_with(self, code: int) -> None:
         self._exit_code = code

@@ -5,6 +5,7 @@ import signal
 import subprocess
 import sys
 from contextlib import ExitStack
+from itertools import filterfalse
 from typing import NamedTuple
 
 import psutil
@@ -15,7 +16,7 @@ from tests.support.marks import heavy
 from tests.support.processes import REPO, await_true, is_gone
 
 APP = """
-import os, time
+import os, subprocess, time
 from datetime import timedelta
 from buquet import Limit, Worker, connect
 from buquet.core import index
@@ -43,6 +44,11 @@ def export(_, context):
         worker._run.claims.refresh()
     hold(_, context)
     return progress and progress.data
+
+@worker.task("convert")
+def convert(_):
+    programs = [subprocess.Popen(["sleep", "600"], start_new_session=own) for own in (False, True)]
+    return [os.getpid(), *(program.pid for program in programs)]
 
 def site():
     worker.start()
@@ -221,3 +227,23 @@ def test_recovered_task_goes_first_although_its_retry_delay_exceeds_poll_max(que
     machine.start(command)
 
     assert machine.await_starts(2)[-1].task_id == lost.id
+
+
+@pytest.mark.parametrize("on", ["sqlite"])
+@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
+def test_supervisor_kills_subprocesses_only_after_a_crash(queue, machine, number):
+    machine.start(COMMANDS["processes"])
+    [task] = queue.wait([queue.submit("convert").id], timeout=90)
+    worker_pid, program_pid, daemon_pid = task.output
+
+    try:
+        os.kill(worker_pid, number)
+        await_true(lambda: is_gone(worker_pid))
+        queue.submit("plain")
+        machine.await_starts(1)
+
+        assert is_gone(program_pid) == (number == signal.SIGKILL)
+        assert not is_gone(daemon_pid)
+    finally:
+        for pid in filterfalse(is_gone, (program_pid, daemon_pid)):
+            os.kill(pid, signal.SIGKILL)

@@ -112,6 +112,21 @@ def test_unannounced_exit_code_is_treated_as_a_crash(given: dict[str, bool], cod
     assert slot.start_at == made.clock.monotonic() + 0.5
 
 
+@pytest.mark.parametrize(
+    ("uptime", "announced", "delay"), [(6, None, 0.5), (1, None, 8), (6, 1, 8)]
+)
+def test_crash_of_a_working_process_resets_the_backoff(uptime, announced, delay):
+    made, slot = supervisor()
+    made._has_had_message = True
+    slot.failures = 4
+    slot.announced_exit_code = announced
+    made.clock.advance(seconds=uptime)
+
+    made._on_exit(slot, 1)
+
+    assert slot.start_at == made.clock.monotonic() + delay
+
+
 def test_a_burst_in_which_a_process_died_says_that_tasks_may_be_left() -> None:
     made, slot = supervisor(burst=True)
     made._on_exit(slot, -signal.SIGKILL)
