@@ -70,10 +70,13 @@ class WorkerRecords:
             return None
         return record
 
-    def write(self, record: WorkerRecord, etag: str | None) -> str:
+    def write(
+        self, record: WorkerRecord, etag: str | None, on_missing: Callable[[], None] = lambda: None
+    ) -> str:
         """Replace the worker's record that has this etag, or create it; return the new etag.
 
         The write is conditional, so that a delayed request can't overwrite a newer record.
+        `on_missing` is called if the record to replace has been deleted.
         """
         key = keys.worker_key(record.id)
         body = codec.encode_record(record)
@@ -81,6 +84,8 @@ class WorkerRecords:
             result = put_if_unchanged(self._store, key, body, expected=etag, tries=self._tries)
             if isinstance(result, str):
                 return result
+            if result.current is None:
+                on_missing()
             etag = result.current.etag if result.current else None
         raise StoreUnavailable(f"Other processes keep changing the record of worker {record.id!r}.")
 

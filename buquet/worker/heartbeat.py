@@ -88,6 +88,8 @@ class Heartbeat:
     _lease: Lease
     _claims: ClaimHolder
     _on_write_error: Callable[[BuquetError], None] = lambda _: None
+    _on_record_missing: Callable[[bool], None] = lambda _: None
+    """Called if someone has deleted the record, with whether the lease was still valid."""
     control: Control = field(factory=Control, init=False)
     """The queue's control record, as this heartbeat last read it and told the scheduler."""
     counters: Counter[str] = field(factory=Counter, init=False)
@@ -104,6 +106,7 @@ class Heartbeat:
         factory=lambda: (EPOCH,) * MAX_EXTENDING_BEATS, init=False
     )
     """When the last beats succeeded, oldest first."""
+    _is_record_missing: bool = field(default=False, init=False)
     _has_lapsed: bool = field(default=False, init=False)
     _is_stopped: bool = field(default=False, init=False)
     _woken: Event = field(
@@ -167,7 +170,8 @@ class Heartbeat:
             ),
         )
         is_renewal = self._etag is not None
-        self._etag = self._ledger.workers.write(self._record, self._etag)
+        self._etag = self._ledger.workers.write(self._record, self._etag, self._report_missing)
+        self._is_record_missing = False
         # Compute the extension before updating the lease, which would hide that this heartbeat was
         # late.
         if is_renewal:
@@ -180,6 +184,12 @@ class Heartbeat:
                 claim.is_unconfirmed |= bool(claim.limit)
         self._lease.expires_at = until
         self._has_lapsed = False
+
+    def _report_missing(self) -> None:
+        # A stopping worker deletes its own record, possibly during a slow heartbeat.
+        if not (self._is_record_missing or self._is_stopped):
+            self._is_record_missing = True
+            self._on_record_missing(not self._lease.has_lapsed(self._ledger.now()))
 
     def _count_beat(self) -> None:
         now = self._ledger.now()

@@ -616,6 +616,7 @@ class Worker(HookDecorators):
             burst=burst,
             ends_at=ends_at,
             children=children,
+            declare_schedules=self.declare_schedules,
         )
         return self._run
 

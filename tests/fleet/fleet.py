@@ -121,12 +121,12 @@ class Fleet:
             process, worker = self.add_worker(**options)
             self.engine.start(process, "main", partial(worker.run, burst=burst))
 
-    def add_worker(self, *, types=("work",), limits=None, doorbell=True, **settings):
+    def add_worker(self, *registries, types=("work",), limits=None, doorbell=True, **settings):
         """Return a new process, and its worker, which isn't running yet."""
         process = Process(self.engine, f"worker-{self.chance.getrandbits(32):08x}")
         store = self.store_for(process)
         queue = Queue(store, chance=random.Random(process.name), doorbell=doorbell)
-        worker = Worker(queue, check=False, **settings)
+        worker = Worker(queue, *registries, check=False, **settings)
         worker.settings = evolve(worker.settings, id=process.name)
         for task_type in types:
             worker.task(task_type, timeout_seconds=86400, **limits or {})(self.handler)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 
 from attrs import evolve
@@ -13,6 +13,7 @@ from buquet.client import hints
 from buquet.client.queue import Queue
 from buquet.clock import Clock, Event
 from buquet.concurrency.hosts import GREEN_LIBRARY_AT_IMPORT, green_library
+from buquet.core.schedule import Schedule
 from buquet.errors import BuquetError, StoreError, StoreUnavailable
 from buquet.events import metrics
 from buquet.events.hooks import HookCallers
@@ -39,6 +40,7 @@ from buquet.worker.run.catch_up import CatchUpThread, WorkerSweeper
 from buquet.worker.run.crashes import recover_from_crashes
 from buquet.worker.run.expiry import Expiry
 from buquet.worker.run.hook_threads import HookThreads
+from buquet.worker.run.lost_queue import LostQueue
 from buquet.worker.run.poller import Poller
 from buquet.worker.run.pool import Pool
 from buquet.worker.run.stopping import Stopper
@@ -62,6 +64,7 @@ class Run:
         burst: whether the run ends when nothing is due.
         ends_at: when the run stops at the latest, in monotonic seconds.
         children: the processes for isolated handlers.
+        declare_schedules: saves the worker's declared schedules, and returns them.
     """
 
     def __init__(
@@ -74,12 +77,14 @@ class Run:
         burst: bool,
         ends_at: float,
         children: ChildPool,
+        declare_schedules: Callable[[], Sequence[Schedule]],
     ) -> None:
         self._queue = queue
         self._ledger = queue.ledger
         self._settings = settings
         self._registry = registry.only(settings.task_types)
         self._children = children
+        self._declare_schedules = declare_schedules
         self._burst = burst
         self._sweep_interval = None if burst else settings.sweep_interval
         self._ends_at = ends_at
@@ -145,7 +150,11 @@ class Run:
         ledger = self._ledger
         record = self._context.record
         clock = ledger.store.clock
-        self.heartbeat = Heartbeat(ledger, record, self.lease, self.claims, self._recheck_store)
+        self._stop_sweeps = clock.event()
+        lost_queue = LostQueue(ledger, self._declare_schedules, self.threads, self._stop_sweeps)
+        self.heartbeat = Heartbeat(
+            ledger, record, self.lease, self.claims, self._recheck_store, lost_queue.record_missing
+        )
         self.registration = Registration(
             queue, self._settings, hooks, self.heartbeat, keeps_postponed=self._burst
         )
@@ -162,7 +171,6 @@ class Run:
         self.poller.has_stuck_hooks = self.pool.has_stuck_hooks
         self.poller.before_wait = self.pool.report_lingering
         self._hook_threads = HookThreads(clock)
-        self._stop_sweeps = clock.event()
         self._catch_up = CatchUpThread(
             queue=queue,
             worker_id=record.id,

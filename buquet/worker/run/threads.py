@@ -22,7 +22,7 @@ class Group(Enum):
 
     POOL = "pool"
     SWEEPS = "sweeps"
-    """The sweeper, the expiry and catch-up threads, scans, and the deletion of old entries."""
+    """The sweeper, the expiry and catch-up threads, and background jobs such as scans."""
     HOOKS = "hooks"
     GUARDS = "guards"
     """The heartbeat and the watchdog."""
