@@ -151,9 +151,9 @@ class StoreClock:
     the latest counts. After a jump of the wall clock, the time has to be learned again.
     """
 
-    def __init__(self, local: Clock) -> None:
+    def __init__(self, local: Clock, lock: threading.RLock | None = None) -> None:
         self._local = local
-        self._lock = threading.RLock()
+        self._lock = lock or threading.RLock()
         self._bounds: tuple[float, float] | None = None
         self._bounds_at = 0.0
         self._undated_count = 0

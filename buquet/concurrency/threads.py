@@ -10,14 +10,17 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, suppress
 from functools import partial
 from typing import Any, TypeVar
+from weakref import WeakKeyDictionary
+
+from buquet.concurrency.shield import InterruptibleLock
 
 T = TypeVar("T")
 
-_turns: dict[tuple[int, object], threading.Event] = {}
-"""The end of each current turn, by process and owner: a forked child lacks its parent's threads."""
+_turns: WeakKeyDictionary[object, dict[tuple[int, type], threading.RLock]] = WeakKeyDictionary()
+"""Each owner's lock, by process and type of lock: a forked child lacks its parent's threads."""
 
 
 def start_thread(target: Callable[[], None], *, name: str, daemon: bool | None) -> None:
@@ -44,23 +47,17 @@ def call_for(future: Future[T], function: Callable[..., T], *arguments: Any) -> 
             future.set_exception(error)
 
 
-@contextmanager
-def taking_turns(owner: object) -> Iterator[None]:
-    """Let one thread at a time into a block that makes requests for `owner`.
+def taking_turns(owner: object) -> AbstractContextManager[object]:
+    """Return the lock that lets one thread at a time make requests for `owner`.
 
-    A lock would not do. One that was made before gevent patched `threading`, as under gunicorn's
-    `--preload`, blocks all greenlets, also the one that holds it.
+    The owner can't keep a lock itself. One that was made before gevent patched `threading`, as
+    under gunicorn's `--preload`, wouldn't work for greenlets. A context manager written in Python
+    wouldn't do either, because an exception from a signal handler can skip its cleanup.
     """
-    key = os.getpid(), owner
-    own = threading.Event()
-    try:
-        while (other := _turns.setdefault(key, own)) is not own:
-            other.wait()
-        yield
-    finally:
-        if _turns.get(key) is own:
-            del _turns[key]
-        own.set()
+    lock = threading.RLock()
+    if type(lock).__module__ == "_thread":  # `threading` isn't patched
+        lock = InterruptibleLock()
+    return _turns.setdefault(owner, {}).setdefault((os.getpid(), type(lock)), lock)
 
 
 def take_each(items: deque[T]) -> Iterator[T]:

@@ -11,6 +11,7 @@ from typing import Any
 
 from buquet.clock import Clock, StoreClock, SystemClock
 from buquet.concurrency.fork import Forkable, detect_unhooked_fork, watch_forks
+from buquet.concurrency.shield import InterruptibleLock
 from buquet.concurrency.threads import taking_turns
 from buquet.errors import StoreError, StoreUnavailable, in_seconds
 from buquet.store.base import Change, Conflict, Store, commit_in_steps
@@ -74,7 +75,7 @@ class BucketStore(Store, Forkable):
     def _init_process_state(self) -> None:
         """Create what a forked child must not share: the client, locks and pending deletes."""
         self._process_client: Any = None
-        self._store_clock = StoreClock(self.clock)
+        self._store_clock = StoreClock(self.clock, InterruptibleLock())
         self._pending_deletes = PendingDeletes(self._delete_old_entries, self.clock)
         self._sync_error: StoreError | None = None
         self._unresolved_jump: float | None = None
@@ -97,7 +98,7 @@ class BucketStore(Store, Forkable):
         detect_unhooked_fork()
         if (client := self._process_client) is not None:
             return client
-        with taking_turns((id(self), "client")):
+        with taking_turns(self):
             if self._process_client is None:
                 self._process_client = self.create_client()
             return self._process_client
@@ -181,7 +182,7 @@ class BucketStore(Store, Forkable):
         """Ask the store for its time. Threads that wait for a failing request share its error."""
         error_before_wait = self._sync_error
         self._start_retry_timer()  # the wait for another thread counts, too
-        with taking_turns(self):
+        with taking_turns(self._store_clock):
             if self._sync_error is not None and self._sync_error is not error_before_wait:
                 raise self._sync_error  # another thread has just failed
             try:
@@ -202,7 +203,7 @@ class BucketStore(Store, Forkable):
         """Flush, and close the client if it has `close`. The store can still be used."""
         detect_unhooked_fork()
         self.flush()
-        with taking_turns((id(self), "client")):
+        with taking_turns(self):
             client, self._process_client = self._process_client, None
         if hasattr(client, "close"):
             client.close()
@@ -231,7 +232,7 @@ class PendingDeletes:
     def __init__(self, delete: Callable[[Sequence[str]], None], clock: Clock) -> None:
         self._delete = delete
         self._clock = clock
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()  # a signal handler may use the store
         self._keys: list[str] = []
         self._due = 0.0
 

@@ -374,6 +374,22 @@ class SimEvent:
         return self._is_set
 
 
+class SimTurnLock:
+    """The lock of `taking_turns`, whose holder may wait for the store."""
+
+    def __init__(self) -> None:
+        self._released: SimEvent | None = None
+
+    def __enter__(self) -> None:
+        while self._released:
+            self._released.wait()
+        self._released = SimEvent(getattr(current(), "process", None))
+
+    def __exit__(self, *_: object) -> None:
+        released, self._released = self._released, None
+        released.set()
+
+
 class SimClock:
     """The local clock of a process."""
 

@@ -51,6 +51,7 @@ from tests.simulation.engine import (
     SimRLock,
     SimThread,
     SimThreading,
+    SimTurnLock,
     Stuck,
     current,
     sleep_until,
@@ -109,7 +110,9 @@ STAND_INS = {
     ),
     "concurrency.threads.Future": SimFuture,
     "concurrency.threads.threading": SimpleNamespace(
-        Thread=SimThread, Event=lambda: SimEvent(getattr(current(), "process", None))
+        Thread=SimThread,
+        RLock=SimTurnLock,
+        Event=lambda: SimEvent(getattr(current(), "process", None)),  # for releases up to 0.10
     ),
     "worker.execute.runner.TimedAttempt": lambda claim: TimedAttempt(claim, current().thread),
 }
