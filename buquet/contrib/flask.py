@@ -45,6 +45,7 @@ from buquet.events.hooks import as_worker_thread, has_caller
 from buquet.handlers.handler import HandlerOptions
 from buquet.store.location import OPTIONS, QUEUE_OPTIONS
 from buquet.store.names import full_url_of, redacted
+from buquet.store.tracebacks import hiding_locals
 from buquet.testing import sandbox
 from buquet.worker import RunReport, Worker
 from buquet.worker.run.run import count_user_threads
@@ -70,6 +71,7 @@ class _AppQueueCache:
     Tests often change the configuration after `init_app`.
     """
 
+    @hiding_locals
     def __init__(self, app: Flask, sessions: Iterable[Any] | None) -> None:
         self.options = self._initial_options = app.config.get_namespace(CONFIG_PREFIX)
         self._was_testing = app.testing
@@ -78,6 +80,7 @@ class _AppQueueCache:
         """The queues that have been set up for the app."""
         self.sessions = cache(partial(_scoped_sessions, sessions))
 
+    @hiding_locals
     def queue(self, app: Flask) -> Queue:
         """Return the app's queue. Open a new one if the app's configuration has changed."""
         initial = self._initial_options

@@ -6,8 +6,10 @@ import secrets
 import sys
 
 import pytest
+from flask import Flask
 
 from buquet import BuquetError, ConfigurationError, Queue, connect
+from buquet.contrib.flask import Buquet
 from buquet.contrib.postgres import PostgresStore
 from buquet.store import open_store
 
@@ -25,6 +27,15 @@ def django_queue():
     return QueueConfig("default", {"OPTIONS": {"url": url()}}).queue
 
 
+def flask_queue(*, is_set_late=False):
+    app = Flask(__name__)
+    app.config["BUQUET_URL"] = "memory:" if is_set_late else url()
+    extension = Buquet(app)
+    app.config["BUQUET_URL"] = url()
+    with app.app_context():
+        return extension.queue
+
+
 ENTRIES = {
     "connect": lambda: connect(url()),
     "environment": connect,
@@ -32,6 +43,8 @@ ENTRIES = {
     "PostgresStore": lambda: Queue(PostgresStore(url())),
     "Queue": lambda: Queue(url()),
     "Django": django_queue,
+    "Flask": flask_queue,
+    "Flask_late": lambda: flask_queue(is_set_late=True),
 }
 
 
