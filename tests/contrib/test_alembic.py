@@ -243,8 +243,13 @@ def test_alembic_is_not_imported_for_the_app_but_is_noticed_later(python, url):
 @pytest.mark.long
 @pytest.mark.parametrize(
     "line",
-    [LINE_FOR_ENV, "import buquet.contrib.flask", "import buquet.contrib.sqlalchemy"],
-    ids=["the manual's line", "flask", "sqlalchemy"],
+    [
+        LINE_FOR_ENV,
+        "import buquet.contrib.flask",
+        "import buquet.contrib.sqlalchemy",
+        "import buquet; buquet.connect('postgresql://127.0.0.1:1/unused')",
+    ],
+    ids=["the manual's line", "flask", "sqlalchemy", "a queue on PostgreSQL"],
 )
 def test_plain_alembic_needs_only_an_import(python, url, tmp_path, line):
     create_queue(url)

@@ -12,6 +12,7 @@ from typing import Any
 import psycopg
 
 from buquet import StoreError, StoreUnavailable, StoreUnclear
+from buquet.contrib.alembic_loading import protect_queues_from_alembic
 from buquet.contrib.postgres.connection import Connection, Row, Statement
 from buquet.contrib.postgres.errors import RolledBack, to_store_error
 from buquet.contrib.postgres.pool import Pool, shared_pool
@@ -68,6 +69,7 @@ class PostgresStore(BucketStore):
         self._target = parse_url(url)
         self._quoted_table = ".".join(f'"{name}"' for name in self._target.table.split("."))
         super().__init__(**options)
+        protect_queues_from_alembic()  # for an app that calls `connect` without an integration
 
     def create_client(self) -> Pool:
         """Return this process's connection pool."""
