@@ -152,7 +152,7 @@ def test_export_completes_beside_several_culprits(fleet, seconds, count, gap, tt
     for _ in range(count):
         culprit_ids.append(fleet.submit(seconds, "culprit", ttl=ttl))
         fleet.run(gap)
-    fleet.run(120 + 30 * count)
+    fleet.run(120 + 3 * count * (7 + seconds))  # each retry follows a restart and a head start
 
     assert statuses(fleet, [export_id]) == {TaskStatus.COMPLETED}
     assert statuses(fleet, culprit_ids) == {TaskStatus.FAILED}

@@ -25,27 +25,27 @@ def recover_from_crashes(context: ClaimContext, stop: Event, max_tasks: int | No
     dispatcher = context.dispatcher
     with dispatcher.holding_claims():
         tasks_by_dead_worker = _recover_tasks(context)
-        _wait_for_retries(context, chain(*tasks_by_dead_worker.values()), stop)
+        tasks = list(chain(*tasks_by_dead_worker.values()))
+        # Without this wait, a backlog would take the recovered tasks' threads and slots.
+        if delay := _retry_delay(context, filterfalse(is_suspect, tasks)):
+            stop.wait(delay)
         # If every run reached `max_tasks` within its head start, no suspect would ever start.
-        if tasks_by_dead_worker or max_tasks is None:
-            with dispatcher.scheduling() as scheduler:
-                seconds_left = dispatcher.seconds_left()
-                scheduler.crash_waits.begin_head_start(seconds_left, is_burst=context.is_burst)
+        if max_tasks is not None and not tasks_by_dead_worker:
+            return
+        delay = _retry_delay(context, tasks)
+        with dispatcher.scheduling() as scheduler:
+            waits = scheduler.crash_waits
+            waits.begin_head_start(dispatcher.seconds_left(), is_burst=context.is_burst)
+            waits.expect_retries(delay)
 
 
-def _wait_for_retries(context: ClaimContext, tasks: Iterable[Task], stop: Event) -> None:
-    """Wait briefly until the retries of recovered tasks are due.
-
-    Without the wait, a backlog would take their threads and slots, and a burst would exit first.
-    """
-    if not context.is_burst:  # suspects let other tasks go first anyway
-        tasks = filterfalse(is_suspect, tasks)
+def _retry_delay(context: ClaimContext, tasks: Iterable[Task]) -> float:
+    """Return the seconds until the last retry that is worth waiting for is due; else 0."""
     now = context.ledger.now()
     served_tasks = (task for task in tasks if task.task_type in context.record.task_types)
     delays = [(task.available_at - now).total_seconds() for task in served_tasks]
     patience = min(MAX_RETRY_WAIT_SECONDS, context.dispatcher.seconds_left())
-    if short_delays := [delay for delay in delays if 0 < delay <= patience]:
-        stop.wait(max(short_delays))
+    return max((delay for delay in delays if 0 < delay <= patience), default=0)
 
 
 def _recover_tasks(context: ClaimContext) -> dict[str, list[Task]]:

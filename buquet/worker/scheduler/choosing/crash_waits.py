@@ -57,6 +57,16 @@ class CrashWaits:
     """When the head start began. Unlike its end, this is in epoch seconds."""
     _head_start_until: float = field(default=-math.inf, init=False)
     _latest_head_start_end: float = field(default=-math.inf, init=False)
+    _retries_due_at: float = field(default=-math.inf, init=False)
+
+    @property
+    def is_expecting_retries(self) -> bool:
+        """Whether a burst must go on, since a suspect that it has recovered will soon be due."""
+        return self._rules.monotonic < self._retries_due_at
+
+    def expect_retries(self, seconds: float) -> None:
+        """Record in how many seconds the recovered suspects are due."""
+        self._retries_due_at = self._rules.monotonic + seconds
 
     def startable(self, tasks: Sequence[Task]) -> Sequence[Task]:
         """Return the due tasks that don't have to wait."""
