@@ -64,10 +64,10 @@ class LostQueue:
 
     def _log_loss(self) -> None:
         logger.error(
-            "The queue at %s was deleted or replaced while this worker was running, so tasks, "
-            "schedules and pauses may be lost. Check for a migration, restore or cleanup that has "
-            "removed it. The worker keeps running, and saves the schedules that your code declares "
-            "again. For schedules in buquet.toml, run `%s schedule sync`.",
+            "The queue at %s was deleted while this worker was running, so its tasks, schedules "
+            "and pauses may be lost. Look for a migration or cleanup that removed it, and restore "
+            "a backup if you need them. This worker keeps running, and recreates the schedules "
+            "that your code declares. For schedules in buquet.toml, run `%s schedule sync`.",
             url_of(self._ledger.store),
             hints.program(),
         )
