@@ -63,7 +63,7 @@ from tests.simulation.outage_rules import OutageRules
 from tests.simulation.pause_rules import PauseRules
 from tests.simulation.plan import A_DAY, CLOSER, Actor, Plan, make
 from tests.simulation.progress_rules import TICK, ProgressRules
-from tests.simulation.witness import KEPT, Violation, Witness
+from tests.simulation.witness import KEPT, Violation, Witness, report
 
 FAMILIES = {
     "seed": make,
@@ -151,10 +151,15 @@ class Outcome:
         return (self.violation or "").partition(":")[0]
 
 
+def _fail_on_false_alarm(*_: object) -> None:
+    report("alarm: a worker reports that its queue was deleted, but no plan deletes it")
+
+
 def run(plan: Plan) -> Outcome:
     """Run a plan to its end, or to the first thing that is wrong."""
     log = mock.patch("buquet.worker.run.stopping.logger.error", stop_rules.note_error)
-    with simulated() as engine, shrunk(plan), log:
+    alarm = mock.patch("buquet.worker.run.lost_queue.LostQueue._log_loss", _fail_on_false_alarm)
+    with simulated() as engine, shrunk(plan), log, alarm:
         world = _World(plan, engine)
         violation = None
         try:

@@ -29,3 +29,10 @@ def _(recover_from, batch, facts, _worker_id, last_report):
     for task in batch.tasks:
         batch = recover_from(batch, facts, task.worker_id, last_report)
     return batch
+
+
+@wrap("alarm", "a renewed record counts as missing", "ledger.worker_records.WorkerRecords.write")
+def _(write, records, record, etag, on_missing=lambda: None):
+    if etag:
+        on_missing()
+    return write(records, record, etag, on_missing)
