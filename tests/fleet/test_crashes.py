@@ -203,6 +203,28 @@ def test_only_tasks_with_deadlines_start_beside_a_last_attempt(fleet, limits):
     assert statuses(fleet, [suspect_id, held.id, *held_ids]) == {TaskStatus.COMPLETED}
 
 
+def test_deadline_in_a_batch_with_several_limit_keys_is_met_beside_a_last_attempt(fleet):
+    submit_suspect(fleet, 90, crashes=3)
+    Supervisor(fleet, limits={"limit": Limit("api", concurrency=2, per=str)})
+    fleet.run(15)
+
+    _, urgent = fleet.queue.submit_many([("work", 1), ("work", 2, {"ttl": 10})])
+    fleet.run(10)
+
+    assert urgent.id in fleet.waits
+
+
+def test_suspect_that_needs_a_whole_run_gets_the_next_one(fleet):
+    suspect_id = submit_suspect(fleet, 17)
+
+    for _ in range(2):
+        process, worker = fleet.add_worker(grace=0)
+        fleet.engine.start(process, "main", partial(worker.run, max_time=20))
+        fleet.run(30)
+
+    assert statuses(fleet, [suspect_id]) == {TaskStatus.COMPLETED}
+
+
 def test_last_attempt_waits_for_a_long_task_for_only_a_minute(fleet):
     fleet.submit(3600)
     suspect_id = submit_suspect(fleet, 1, crashes=3)

@@ -26,6 +26,7 @@ from buquet.worker.scheduler import Scheduler
 MIXED_BATCH_REREAD_SECONDS = 1.0
 """How soon a batch with several limit keys is read again, while one of the keys is full."""
 
+_deadline = attrgetter("expires_at")
 _lost_count = attrgetter("lost_count")
 
 
@@ -52,7 +53,9 @@ class TaskChooser:
         """
         registry = self._registry
         tasks = [task for task in batch.active if task.is_available_at(now)]
-        if any(map(_lost_count, tasks)):
+        # Leave out the tasks that wait because of crashes, or they might be chosen over the rest.
+        has_some_deadlines = any(map(_deadline, tasks)) and not all(map(_deadline, tasks))
+        if has_some_deadlines or any(map(_lost_count, tasks)):
             with self._dispatcher.scheduling() as scheduler:
                 tasks = list(scheduler.crash_waits.startable(tasks))
         if tasks and batch.task_type.startswith(DJANGO_PREFIX):

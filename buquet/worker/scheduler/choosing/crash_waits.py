@@ -106,6 +106,9 @@ class CrashWaits:
         # A task that has been through one crash may be a culprit too.
         if any(claim.task.lost_count == 1 for claim in self._rules.claims):
             return HOLD_SECONDS
+        # A shutdown has interrupted it. With `max_time`, it may need all of this run to finish.
+        if suspect.history[-1].event == "released":
+            return 0
         return seconds_until(self._head_start_until, self._rules.monotonic)
 
     def _needs_room(self, task: Task) -> bool:
