@@ -6,6 +6,7 @@ import math
 from collections.abc import Collection, Mapping, Sequence
 from datetime import datetime
 from enum import Enum, auto
+from operator import attrgetter
 from typing import NamedTuple
 
 from buquet.core import index
@@ -59,6 +60,8 @@ def paused_until(kind: str, paused: Mapping[str, Pause], handlers: Mapping[str, 
 
 def recovered_among(tasks: Sequence[Task]) -> list[Task]:
     """Return the tasks whose last change was a recovery from a dead worker."""
+    if not any(map(attrgetter("lost_count"), tasks)):  # the usual case, on every claim
+        return []
     return [task for task in tasks if task.lost_count and task.history[-1].event == "recovered"]
 
 
