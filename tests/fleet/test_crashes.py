@@ -142,7 +142,10 @@ def test_replacements_run_other_tasks_between_crashes(fleet, count):
     assert statuses(fleet, stream_ids) == {TaskStatus.COMPLETED}
 
 
-@pytest.mark.parametrize(("count", "gap", "ttl"), [(2, 40, 600), (6, 25, None), heavy(20, 9, None)])
+@pytest.mark.parametrize(
+    ("count", "gap", "ttl"),
+    [(2, 40, 600), (2, 50, 600), (2, 60, 600), (6, 25, None), heavy(20, 9, None)],
+)
 @pytest.mark.parametrize("seconds", [2, 10])
 def test_export_completes_beside_several_culprits(fleet, seconds, count, gap, ttl):
     Supervisor(fleet)
