@@ -16,6 +16,7 @@ fi
 quick_tests=(
     tests/{contract,contrib,core,concurrency,docs,handlers,values,worker/isolation,process}
     tests/{test_clock,test_lazy_loading,client/test_registry,store/sqlite/test_sqlite}.py
+    tests/store/test_interrupted_bucket.py
     tests/worker/test_{error_reports,timeouts,watchdog}.py
 )
 long_tests=(

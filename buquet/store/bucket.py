@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextvars import ContextVar, copy_context
 from datetime import datetime, timedelta
@@ -232,7 +231,7 @@ class PendingDeletes:
     def __init__(self, delete: Callable[[Sequence[str]], None], clock: Clock) -> None:
         self._delete = delete
         self._clock = clock
-        self._lock = threading.RLock()  # a signal handler may use the store
+        self._lock = InterruptibleLock()  # a signal handler may use the store
         self._keys: list[str] = []
         self._due = 0.0
 

@@ -80,7 +80,6 @@ FAMILIES = {
 THREADED = (
     "clock",
     "concurrency.group_commit",
-    "store.bucket",
     "worker.claim.claimed_batch",
     "worker.dispatcher",
     "worker.execute.isolation.children",
@@ -198,6 +197,9 @@ def simulated() -> Iterator[Engine]:
             stack.enter_context(mock.patch(f"buquet.{path}", stand_in))
         # `make compare` also runs releases that have no lock files.
         stack.enter_context(mock.patch("buquet.worker.run.run.LockFile", SimLockFile, create=True))
+        # Releases up to 0.10 take this module's locks from `threading`.
+        locks = {"InterruptibleLock": SimRLock, "threading": SimThreading}
+        stack.enter_context(mock.patch.multiple("buquet.store.bucket", create=True, **locks))
         stack.enter_context(engine.watched())
         yield engine
 
