@@ -21,7 +21,7 @@ quick_tests=(
 )
 long_tests=(
     tests/{concurrency,process,worker/isolation}
-    tests/contrib/{test_large_commits,test_sandbox,postgres/test_store}.py
+    tests/contrib/{test_large_commits,test_sandbox}.py tests/store/postgres/test_store.py
     tests/contrib/django/test_{connections,hooks,worker_processes}.py
     tests/{docs/test_code_examples,integration/test_outage_libraries}.py
     tests/{test_lazy_loading,client/test_registry,released/test_pickles,worker/test_timeouts}.py
@@ -36,7 +36,7 @@ lowest_quick_tests=(
 )
 lowest_long_tests=(
     tests/cli/test_{help,exit_codes}.py
-    tests/contrib/{test_alembic,test_large_commits,test_sqlalchemy,postgres/test_store}.py
+    tests/contrib/{test_alembic,test_large_commits,test_sqlalchemy}.py tests/store/postgres/test_store.py
     tests/released/test_surface.py
     tests/store/s3/test_{s3,boto3,errors,https}.py
 )

@@ -9,7 +9,7 @@ from urllib.parse import unquote
 import psycopg
 from psycopg.conninfo import conninfo_to_dict
 
-from buquet import ConfigurationError
+from buquet.errors import ConfigurationError
 from buquet.store.plugins import POSTGRES_SCHEME_PATTERN
 
 _URL = re.compile(

@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import Any
 
 from buquet.concurrency.threads import start_thread
-from buquet.contrib.postgres.connection import Connection
+from buquet.store.postgres.connection import Connection
 
 DEFAULTS = {"connect_timeout": 10, "fallback_application_name": "buquet"}
 

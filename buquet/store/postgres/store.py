@@ -11,14 +11,13 @@ from typing import Any
 
 import psycopg
 
-from buquet import StoreError, StoreUnavailable, StoreUnclear
-from buquet.contrib.alembic_loading import protect_queues_from_alembic
-from buquet.contrib.postgres.connection import Connection, Row, Statement
-from buquet.contrib.postgres.errors import RolledBack, to_store_error
-from buquet.contrib.postgres.pool import Pool, shared_pool
-from buquet.contrib.postgres.url import parse_url
-from buquet.store import PAGE, BucketStore, Conflict, Listed, Stored
-from buquet.store.bucket import is_committing
+from buquet.errors import StoreError, StoreUnavailable, StoreUnclear
+from buquet.store.base import PAGE, Conflict, Listed, Stored
+from buquet.store.bucket import BucketStore, is_committing
+from buquet.store.postgres.connection import Connection, Row, Statement
+from buquet.store.postgres.errors import RolledBack, to_store_error
+from buquet.store.postgres.pool import Pool, shared_pool
+from buquet.store.postgres.url import parse_url
 from buquet.store.tracebacks import hiding_locals
 
 CREATE_TABLE = """CREATE TABLE {table} (
@@ -69,7 +68,6 @@ class PostgresStore(BucketStore):
         self._target = parse_url(url)
         self._quoted_table = ".".join(f'"{name}"' for name in self._target.table.split("."))
         super().__init__(**options)
-        protect_queues_from_alembic()  # for an app that calls `connect` without an integration
 
     def create_client(self) -> Pool:
         """Return this process's connection pool."""

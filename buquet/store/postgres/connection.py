@@ -10,7 +10,7 @@ import psycopg
 from psycopg import pq
 from psycopg.pq.abc import PGresult
 
-from buquet.contrib.postgres.errors import RolledBack
+from buquet.store.postgres.errors import RolledBack
 
 Row = tuple[bytes, ...]
 

@@ -1,5 +1,5 @@
 """A store in a PostgreSQL table. See docs/postgres.md."""
 
-from buquet.contrib.postgres.store import PostgresStore
+from buquet.store.postgres.store import PostgresStore
 
 __all__ = ["PostgresStore"]

@@ -6,8 +6,8 @@ import traceback
 import pytest
 
 from buquet import ConfigurationError, StoreUnavailable, connect
-from buquet.contrib.postgres.url import parse_url
 from buquet.store.names import url_of
+from buquet.store.postgres.url import parse_url
 from tests.support.ports import refusing_port
 
 
@@ -106,7 +106,7 @@ def test_an_unreachable_server_fails_a_submit_without_showing_the_password():
 
 
 def test_a_missing_extra_is_named(monkeypatch):
-    for name in [each for each in sys.modules if each.startswith("buquet.contrib.postgres")]:
+    for name in [each for each in sys.modules if each.startswith("buquet") and ".postgres" in each]:
         monkeypatch.delitem(sys.modules, name)
     monkeypatch.setitem(sys.modules, "psycopg", None)
 

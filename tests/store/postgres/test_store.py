@@ -21,10 +21,10 @@ from buquet import (
     connect,
 )
 from buquet.clock import SystemClock
-from buquet.contrib.postgres.store import CREATE_TABLE
 from buquet.store import bucket, check_deleting, open_store
 from buquet.store.check import check_races
 from buquet.store.heartbeats import as_heartbeat
+from buquet.store.postgres.store import CREATE_TABLE
 from buquet.testing import FakeClock
 from buquet.testing.conformance import ForkConformance, StoreConformance, at_once
 from scripts.bench.postgres import add_finished_tasks, run_one_task

@@ -13,10 +13,10 @@ from contextlib import suppress
 from typing import Any, TypeVar
 from weakref import WeakValueDictionary
 
-from buquet.contrib.postgres.attempt import Attempt
-from buquet.contrib.postgres.connection import Connection
-from buquet.contrib.postgres.errors import READ_ONLY, RolledBack
-from buquet.store import is_heartbeat
+from buquet.store.heartbeats import is_heartbeat
+from buquet.store.postgres.attempt import Attempt
+from buquet.store.postgres.connection import Connection
+from buquet.store.postgres.errors import READ_ONLY, RolledBack
 
 T = TypeVar("T")
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from buquet import (
+from buquet.errors import (
     StoreAccessDenied,
     StoreError,
     StoreMisconfigured,

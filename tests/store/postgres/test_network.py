@@ -5,10 +5,10 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from buquet import StoreAccessDenied, StoreMisconfigured, StoreUnavailable, connect
-from buquet.contrib.postgres import store as postgres_store
 from buquet.store import bucket, open_store
 from buquet.store.patience import without_retries
-from tests.contrib.postgres.proxy import Proxy
+from buquet.store.postgres import store as postgres_store
+from tests.store.postgres.proxy import Proxy
 from tests.support.helpers import wait_until
 from tests.support.ports import refusing_port
 from tests.support.postgres import postgres_server
