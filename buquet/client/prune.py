@@ -42,6 +42,7 @@ from buquet.ledger.payloads import payload_keys
 from buquet.ledger.reader import SINGLE_BATCH_ERRORS
 from buquet.pickles import public
 from buquet.store import PAGE, Listed, check_deleting, journal, walk
+from buquet.store.abilities import abilities_of
 from buquet.store.location import is_bucket
 
 logger = logging.getLogger(__name__)
@@ -352,7 +353,7 @@ class Pruner:
         store = self._ledger.store
         in_bulk = []
         for key in old_keys:
-            if store.shares_commits and key.startswith(keys.PAYLOADS):
+            if abilities_of(store).is_local and key.startswith(keys.PAYLOADS):
                 store.delete([key])
             else:
                 in_bulk.append(key)

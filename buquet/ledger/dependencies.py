@@ -15,6 +15,7 @@ from buquet.core.model import Batch, Mark, Task, unread_payloads
 from buquet.core.transitions import Facts
 from buquet.errors import DamagedObject
 from buquet.ledger.reader import BatchReader
+from buquet.store.abilities import abilities_of
 
 MAX_CACHED_DEPENDENCY_LISTS = 8
 """How many long lists of dependency ids a process caches. Each is stored as a separate object, and
@@ -75,7 +76,7 @@ class Dependencies:
 
         On a remote store, the batches with the ids `ahead` are read into the cache in parallel.
         """
-        if batch_id not in found and ahead and not self._reader.store.shares_commits:
+        if batch_id not in found and ahead and not abilities_of(self._reader.store).is_local:
             ids = [each for each in (batch_id, *ahead) if each not in found]
             # Ignore a damaged batch for now. It raises below if the check really needs it.
             with suppress(DamagedObject):

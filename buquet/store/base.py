@@ -102,7 +102,8 @@ class Store(Protocol):
 
     shares_commits: bool = False
     """Whether one `commit_many` is much cheaper than separate commits, so that callers should
-    collect their commits into groups."""
+    collect their commits into groups. buquet then also assumes that the store is local, and sends
+    requests more often and from fewer threads."""
 
     give_up_after: float | None = None
     """How many seconds an operation may wait for the store, or None if there is no such limit."""

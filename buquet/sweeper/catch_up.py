@@ -24,6 +24,7 @@ from buquet.errors import BuquetError
 from buquet.events.hooks import MAX_TASKS_AWAITING_HOOKS
 from buquet.ledger.lock import Lock
 from buquet.ledger.reader import ListedEntry
+from buquet.store.abilities import abilities_of
 from buquet.store.patience import without_retries
 from buquet.sweeper.bulk_expiry import BulkExpiry, Step
 from buquet.sweeper.due import DueEntries
@@ -120,7 +121,7 @@ class CatchUp:
             entries = takewhile(may_continue, due_entries.walk(self._ledger.now()))
             late = (found for found in entries if found.entry.has_expired_at(until))
             expiry = BulkExpiry(self._queue, self._by, should_stop)
-            if store.shares_commits:
+            if abilities_of(store).groups_commits:
                 yield from _expire_in_groups(expiry, late)
             else:
                 yield from self._expire_in_parallel(expiry, late)

@@ -19,6 +19,7 @@ from buquet.core.records import Control, Ended, WorkerRecord
 from buquet.errors import BuquetError
 from buquet.events import metrics
 from buquet.ledger.ledger import Ledger
+from buquet.store.abilities import abilities_of
 from buquet.store.heartbeats import as_heartbeat
 from buquet.worker.claim.claims import Claims
 from buquet.worker.jobs import BEATS_PER_LEASE, Claim, Lease
@@ -263,7 +264,7 @@ class Heartbeat:
     def _control_gap(self) -> float:
         return (
             LOCAL_CONTROL_GAP_SECONDS
-            if self._ledger.store.shares_commits
+            if abilities_of(self._ledger.store).is_local
             else REMOTE_CONTROL_GAP_SECONDS
         )
 
@@ -282,7 +283,11 @@ class Heartbeat:
         store = self._ledger.store
         clock = store.clock
         interval = (self._lease.span / BEATS_PER_LEASE).total_seconds()
-        gap = LOCAL_PROGRESS_GAP_SECONDS if store.shares_commits else REMOTE_PROGRESS_GAP_SECONDS
+        gap = (
+            LOCAL_PROGRESS_GAP_SECONDS
+            if abilities_of(store).is_local
+            else REMOTE_PROGRESS_GAP_SECONDS
+        )
         begun = clock.monotonic()
         write_at = read_at = begun + interval
         progress_at = begun + gap

@@ -24,6 +24,7 @@ from buquet.ledger.ledger import Ledger
 from buquet.ledger.shared_records import read_record
 from buquet.pickles import public
 from buquet.store import Change, Conflict, Store, check_store
+from buquet.store.abilities import abilities_of
 from buquet.store.base import StoreProxy
 from buquet.store.names import require_separate
 
@@ -139,7 +140,7 @@ class _Pass:
         """What the target has once this pass has copied everything."""
         copied_until = last.complete_until if last.rescans == self.record.rescans else EPOCH
         self._differences = Differences(source.store, target.store, now, copied_until)
-        is_local = source.store.shares_commits and target.store.shares_commits
+        is_local = abilities_of(source.store).is_local and abilities_of(target.store).is_local
         self._threads = 1 if is_local else REMOTE_THREADS
 
     def run(self, on_progress: Callable[[int], object]) -> CopyReport:

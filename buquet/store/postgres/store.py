@@ -12,6 +12,7 @@ from typing import Any
 import psycopg
 
 from buquet.errors import StoreError, StoreUnavailable, StoreUnclear
+from buquet.store.abilities import Abilities, HasAbilities
 from buquet.store.base import PAGE, Conflict, Listed, Stored
 from buquet.store.bucket import BucketStore, is_committing
 from buquet.store.postgres.connection import Connection, Row, Statement
@@ -45,6 +46,8 @@ UPSERT = f"{INSERT} ON CONFLICT (key) DO UPDATE {CHANGES} RETURNING etag"
 UPDATE = f"UPDATE {{table}} {CHANGES} WHERE key = $1 AND etag = $4 RETURNING etag"
 DELETE_IF = "DELETE FROM {table} WHERE key = $1 AND etag = $2 RETURNING etag"
 
+REQUESTS = ("get", "put", "list", "delete", "commit")
+
 NO_SUCH_TABLE = "42P01"
 TABLE_EXISTS = ("42P07", "42710", "23505")
 """The errors for a process that loses the race to create the table."""
@@ -54,7 +57,7 @@ STALL_SHARE = 0.4
 """A silent connection is replaced after this share of `give_up_after`, or `MIN_STALL_SECONDS`."""
 
 
-class PostgresStore(BucketStore):
+class PostgresStore(BucketStore, HasAbilities):
     """A store that keeps its objects in one PostgreSQL table, which the first write creates.
 
     Args:
@@ -68,6 +71,9 @@ class PostgresStore(BucketStore):
         self._target = parse_url(url)
         self._quoted_table = ".".join(f'"{name}"' for name in self._target.table.split("."))
         super().__init__(**options)
+        # Groups and bulk reads would bypass the methods of a subclass.
+        if all(getattr(type(self), name) is getattr(PostgresStore, name) for name in REQUESTS):
+            self._abilities = Abilities()
 
     def create_client(self) -> Pool:
         """Return this process's connection pool."""

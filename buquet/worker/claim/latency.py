@@ -20,7 +20,7 @@ It is usually about 20, but the probe is noisy. A higher value would hide an ove
 def report_latency(context: ClaimContext, seconds: float, *, has_won: bool) -> None:
     """Tell the scheduler how long a claim took, if that says something about the store's load."""
     store = context.ledger.store
-    if store.shares_commits or getattr(store.clock, "is_fake", False):
+    if context.abilities.is_local or getattr(store.clock, "is_fake", False):
         return
     with context.dispatcher.scheduling() as scheduler:
         slow_seconds = scheduler.congestion.slow_seconds()

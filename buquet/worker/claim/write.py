@@ -88,7 +88,7 @@ def write_result(context: ClaimContext, outcome: Outcome) -> None:
     # the poll loop wakes in time to write it.
     if not held.should_write():
         context.dispatcher.timer.wake(held.seconds_until_flush())
-    elif context.ledger.store.shares_commits:
+    elif context.abilities.groups_commits:
         write_waiting_results(context)
     else:
         write_group(context, [Write(held)])

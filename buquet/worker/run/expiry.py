@@ -19,6 +19,7 @@ from buquet.core.records import WorkerRecord
 from buquet.errors import BuquetError
 from buquet.ledger.ledger import Ledger
 from buquet.ledger.reader import SINGLE_BATCH_ERRORS, ListedEntry, Loaded
+from buquet.store.abilities import abilities_of
 from buquet.worker.dispatcher import Dispatcher
 from buquet.worker.run.hook_threads import HookThreads
 
@@ -82,7 +83,9 @@ class Expiry:
         if any(each.entry.task_type not in self._record.task_types for each in late):
             self._read_fleet()
         threads = (
-            LOCAL_STORE_EXPIRY_THREADS if store.shares_commits else REMOTE_STORE_EXPIRY_THREADS
+            LOCAL_STORE_EXPIRY_THREADS
+            if abilities_of(store).is_local
+            else REMOTE_STORE_EXPIRY_THREADS
         )
         expire = partial(self._expire_in_window, len(late))
         results = act_on_each(expire, late, name="expiry", threads=threads)

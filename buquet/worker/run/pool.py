@@ -169,7 +169,7 @@ class Pool:
 
     def _next_job(self) -> Job | None:
         """Take the next job. Unless it is a claimed task, first write pending results."""
-        if not self._ledger.store.shares_commits:
+        if not self._context.abilities.groups_commits:
             return self._dispatcher.next()
         job = self._dispatcher.next(block=False)
         if not isinstance(job, Claim):

@@ -19,6 +19,7 @@ from buquet.events import metrics
 from buquet.events.hooks import HookCallers
 from buquet.handlers.hooks import TaskHooks
 from buquet.ledger.compare_and_set import FALSE_CONFLICT
+from buquet.store.abilities import abilities_of
 from buquet.store.base import SqlStore
 from buquet.store.check import recheck_conditions
 from buquet.worker.claim.claimed_batch import ClaimContext, ClaimedBatches
@@ -116,6 +117,7 @@ class Run:
         has_hooks = self._queue.reporter.has_expiry_hooks
         lock_file = LockFile(ledger.store, settings.id, self._holdings)
         self._context: ClaimContext = ClaimContext(
+            abilities=abilities_of(ledger.store),
             worker_id=settings.id,
             ledger=ledger,
             dispatcher=self.dispatcher,

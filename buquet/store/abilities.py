@@ -1,0 +1,39 @@
+"""What a store can do beyond the `Store` protocol."""
+
+from __future__ import annotations
+
+from attrs import frozen
+
+from buquet.store.base import Store
+
+
+@frozen(kw_only=True)
+class Abilities:
+    """The shortcuts that a store offers. Everything also works without them."""
+
+    is_local: bool = False
+    """Whether requests take no round trip, so that sending them in parallel gains nothing."""
+    groups_commits: bool = False
+    """Whether one `commit_many` is much cheaper than separate commits."""
+
+
+NO_ABILITIES = Abilities()
+_LOCAL = Abilities(is_local=True, groups_commits=True)
+
+
+class HasAbilities:
+    """A remote store that states its abilities."""
+
+    _abilities = NO_ABILITIES
+
+
+def abilities_of(store: Store) -> Abilities:
+    """Return what a store can do.
+
+    A wrapper doesn't inherit a remote store's abilities, since they would bypass its methods.
+    """
+    if store.shares_commits:
+        return _LOCAL
+    if isinstance(store, HasAbilities):
+        return store._abilities  # noqa: SLF001 -- not part of the store's public interface
+    return NO_ABILITIES
