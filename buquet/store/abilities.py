@@ -5,6 +5,7 @@ from __future__ import annotations
 from attrs import frozen
 
 from buquet.store.base import Store
+from buquet.store.bulk_reads import BulkReads
 
 
 @frozen(kw_only=True)
@@ -15,6 +16,8 @@ class Abilities:
     """Whether requests take no round trip, so that sending them in parallel gains nothing."""
     groups_commits: bool = False
     """Whether one `commit_many` is much cheaper than separate commits."""
+    bulk_reads: BulkReads | None = None
+    """Reads many objects in one round trip."""
 
 
 NO_ABILITIES = Abilities()

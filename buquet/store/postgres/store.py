@@ -15,6 +15,7 @@ from buquet.errors import StoreError, StoreUnavailable, StoreUnclear
 from buquet.store.abilities import Abilities, HasAbilities
 from buquet.store.base import PAGE, Conflict, Listed, Stored
 from buquet.store.bucket import BucketStore, is_committing
+from buquet.store.postgres.bulk_reads import PostgresBulkReads
 from buquet.store.postgres.connection import Connection, Row, Statement
 from buquet.store.postgres.errors import RolledBack, to_store_error
 from buquet.store.postgres.pool import Pool, shared_pool
@@ -73,7 +74,7 @@ class PostgresStore(BucketStore, HasAbilities):
         super().__init__(**options)
         # Groups and bulk reads would bypass the methods of a subclass.
         if all(getattr(type(self), name) is getattr(PostgresStore, name) for name in REQUESTS):
-            self._abilities = Abilities()
+            self._abilities = Abilities(bulk_reads=PostgresBulkReads(self._request_if_table_exists))
 
     def create_client(self) -> Pool:
         """Return this process's connection pool."""
@@ -83,6 +84,12 @@ class PostgresStore(BucketStore, HasAbilities):
         """Return an object, or None if it doesn't exist or its etag equals `unless`."""
         rows = self._request_if_table_exists("get", GET, key, unless or "")
         return Stored(rows[0][0], rows[0][1].decode()) if rows else None
+
+    def get_many(self, keys: Sequence[str]) -> dict[str, Stored]:
+        """Read objects in bulk. Missing objects are left out."""
+        if bulk_reads := self._abilities.bulk_reads:
+            return {key: stored for key, stored in bulk_reads.read(keys) if stored}
+        return super().get_many(keys)
 
     def put(
         self, key: str, body: bytes, *, if_match: str | None = None, if_absent: bool = False
@@ -129,7 +136,9 @@ class PostgresStore(BucketStore, HasAbilities):
             if error.code not in TABLE_EXISTS:
                 raise
 
-    def _request_if_table_exists(self, request: str, query: str, *values: str) -> Sequence[Row]:
+    def _request_if_table_exists(
+        self, request: str, query: str, *values: str | bytes
+    ) -> Sequence[Row]:
         try:
             return self._request(request, query, values)
         except StoreError as error:
