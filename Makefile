@@ -94,9 +94,9 @@ fuzz: $(READY) ## Try random inputs for a long time, different ones each time
 	HYPOTHESIS_PROFILE=long $(BIN)/python -m pytest tests/fuzz --timeout 0 -p no:logging --show-capture=no
 
 .PHONY: compare
-compare: $(TEST_READY) ## Look for regressions since the last release; BASE=commit FIRST=seed SEEDS=count
+compare: $(TEST_READY) ## Look for regressions since the last release; BASE=commit FIRST=seed SEEDS=count STORE=name
 	@$(BIN)/python -m tests.compare $(if $(BASE),--base "$$BASE") $(if $(FIRST),--first "$$FIRST") \
-		$(if $(SEEDS),--seeds "$$SEEDS")
+		$(if $(SEEDS),--seeds "$$SEEDS") $(if $(STORE),--store "$$STORE")
 
 .PHONY: simulate
 simulate: SEEDS ?= 2000

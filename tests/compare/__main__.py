@@ -12,7 +12,7 @@ from functools import partial
 from tempfile import TemporaryDirectory
 
 from tests.compare.comparison import find_lasting_trouble, find_regressions, runner_for
-from tests.compare.plans import draw
+from tests.compare.plans import STORES, draw
 from tests.released import RELEASES
 from tests.released.code import ROOT, unpack
 
@@ -26,6 +26,7 @@ def main(arguments=None, package=ROOT):
     parser.add_argument("--base", default=RELEASES[-1], help="a commit (default: the last release)")
     parser.add_argument("--seeds", type=int, default=DEFAULT_SEED_COUNT, help="how many to run")
     parser.add_argument("--first", type=int, default=random.randrange(10**7), help="the first seed")
+    parser.add_argument("--store", choices=STORES, help="run every seed on this store")
     options = parser.parse_args(arguments)
     if options.seeds < 1:
         parser.error("The number of seeds must be at least 1.")
@@ -38,7 +39,7 @@ def main(arguments=None, package=ROOT):
             parser.error(f"The simulator can't run commits before release 0.8 ({OLDEST_BASE}).")
         seeds = range(options.first, options.first + options.seeds)
         with runner_for(base) as run_old, runner_for(package) as run_new:
-            return report(seeds, options.base, partial(check_seed, run_old, run_new))
+            return report(seeds, options.base, partial(check_plan, run_old, run_new), options.store)
 
 
 def _is_before(commit, other):
@@ -46,27 +47,30 @@ def _is_before(commit, other):
     return subprocess.run(command, cwd=ROOT, capture_output=True, check=False).returncode == 0
 
 
-def check_seed(run_old, run_new, seed):
-    """Return a seed's regressions, and its trouble that outlasts the incident."""
-    plan = draw(seed)
+def check_plan(run_old, run_new, plan):
+    """Return a plan's regressions, and its trouble that outlasts the incident."""
     try:
         return find_regressions(plan, run_old, run_new), find_lasting_trouble(plan, run_new)
     except Exception:  # noqa: BLE001 -- a crash is a finding, and the other seeds must still run
         return [f"a run crashed.\n{traceback.format_exc()}"], []
 
 
-def report(seeds, commit, check):
+def report(seeds, commit, check, store=None):
     print(f"Comparing with {commit} from seed {seeds[0]} on. Only findings are shown.", flush=True)
     worse_count = lasting_count = 0
+    plans = [draw(seed, store) for seed in seeds]
+    command = f"make compare BASE={shlex.quote(commit)}"
+    if store:
+        command += f" STORE={store}"
     with ThreadPoolExecutor(os.cpu_count()) as pool:
-        for seed, (regressions, lasting_trouble) in zip(seeds, pool.map(check, seeds), strict=True):
+        for plan, (regressions, lasting_trouble) in zip(plans, pool.map(check, plans), strict=True):
             worse_count += bool(regressions)
             lasting_count += bool(lasting_trouble)
             lines = [f"WORSE: {each}" for each in regressions]
             lines += [f"Outlasts the incident: {each}" for each in lasting_trouble]
             if lines:
-                repeat = f"Repeat: make compare BASE={shlex.quote(commit)} FIRST={seed} SEEDS=1"
-                print(f"\nSeed {seed}: {draw(seed)}", *lines, repeat, sep="\n  ", flush=True)
+                repeat = f"Repeat: {command} FIRST={plan.seed} SEEDS=1"
+                print(f"\nSeed {plan.seed}: {plan}", *lines, repeat, sep="\n  ", flush=True)
     print(f"\nSeeds that are worse than on {commit}: {worse_count} of {len(seeds)}.")
     print(f"Seeds with trouble that outlasts its incident: {lasting_count}.")
     return 1 if worse_count else 0

@@ -16,6 +16,7 @@ SLACK = {
     "cost": 0.001,
     "innocent failures": 0,
     "catch-up time": 10,
+    "backlog time": 1,
 }
 """A figure is worse if it exceeds `FACTOR` times the other figure, plus this."""
 

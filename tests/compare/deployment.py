@@ -7,7 +7,7 @@ from functools import partial
 
 from buquet import Limit, Queue, StoreError, Sweeper, Worker
 from buquet.testing import Crash
-from tests.compare.plans import CULPRIT_COUNTS, LASTING_SLOWDOWN
+from tests.compare.plans import CULPRIT_COUNTS, DATABASES, LASTING_SLOWDOWN
 from tests.fleet.capacity import Queueing, Throttling
 from tests.fleet.fleet import PRICES, new_fleet
 from tests.fleet.overload import bounded_fan_outs
@@ -26,6 +26,9 @@ OVERDUE_TASKS_ON_SQLITE = 12_000
 OVERDUE_TASKS_WITH_SLOW_HOOK = 1500
 SLOW_HOOK_SECONDS = 0.3
 MAX_CATCH_UP_SECONDS = 600
+
+SHORT_TASKS = 1000
+SHORT_TASK_SECONDS = 0.002
 
 RESTART_SECONDS = 2
 SECONDS_BETWEEN_CULPRITS = 20
@@ -53,10 +56,14 @@ class Deployment:
         self._catch_up_seconds = []
         self._ends_at = defaultdict(float)
         self._on_next_read = []
+        self._backlogs = []
         Worker(fleet.queue).task("urgent", **FEATURES[plan.feature])(fleet.handle)
         if plan.store in STORES_WITH_CAPACITY:
             STORES_WITH_CAPACITY[plan.store](fleet, 100)
-        server = fleet.bucket if plan.store == "sqlite" else fleet.cloud
+        if plan.store in DATABASES:
+            server = fleet.database
+        else:
+            server = fleet.bucket if plan.store == "sqlite" else fleet.cloud
         server.fault = partial(self._fault, server.fault)
         server.delay = partial(self._delay, server.delay)
 
@@ -87,6 +94,8 @@ class Deployment:
             "innocent failures": sum(task.task_type != "culprit" for task in failed),
             "catch-up time": round(self._finish_catch_up()),
         }
+        for phase, task_ids in zip(("before", "during"), self._backlogs, strict=False):
+            figures[phase]["backlog time"] = _percentile_90(waits, task_ids)
         return figures
 
     def _finish_catch_up(self):
@@ -127,9 +136,20 @@ class Deployment:
         if "two kills" in plan.incidents:  # the first, early enough for its tasks to run again
             self._begin_incident("kill")
             fleet.run(65)
+        self._submit_background()
+
+    def _submit_background(self):
+        fleet, plan = self.fleet, self.plan
         if plan.background == "import":
             durations = [self._arrivals.uniform(3, 7) for _ in range(30 * sum(plan.threads))]
             fleet.queue.submit_many([("background", seconds) for seconds in durations])
+        if plan.background == "short tasks":  # one backlog in calm, and one that meets the incident
+            self._submit_short_tasks()
+            self._after(PHASE_SECONDS["before"] - 0.5, self._submit_short_tasks)
+
+    def _submit_short_tasks(self):
+        submit = partial(self.fleet.queue.submit, "background", SHORT_TASK_SECONDS)
+        self._backlogs.append([submit().id for _ in range(SHORT_TASKS)])
 
     def _start_worker(self, number):
         process, worker = self.fleet.add_worker(
@@ -187,7 +207,8 @@ class Deployment:
         while fleet.engine.time + (gap := arrivals.expovariate(sum(rates))) < end:
             fleet.run(gap)
             [name] = arrivals.choices(list(options), rates)
-            ids[name].append(fleet.submit(arrivals.uniform(0.1, 0.3), name, **options[name]))
+            duration = self.plan.task_seconds * arrivals.uniform(0.5, 1.5)
+            ids[name].append(fleet.submit(duration, name, **options[name]))
         fleet.run(end - fleet.engine.time)
         return ids, sum(price * fleet.calls[name] for name, price in PRICES.items())
 

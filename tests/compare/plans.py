@@ -26,13 +26,27 @@ INCIDENTS = (
     "slow hook",
 )
 
+DATABASES = ("postgres", "postgres-far")
+STORES = ("aws", "aws-slow", "sqlite", "queueing", "throttling", *DATABASES)
+
+DATABASE_WORKLOADS = (
+    {},
+    {"task_seconds": 0.01},
+    {"background": "short tasks"},
+    {"background": "short tasks", "threads": (32,), "task_seconds": 0.01},
+    {"background": "long tasks", "threads": (8, 8), "plain_rate": 2},  # a busy peer
+    {"background": "none", "threads": (2, 2), "rate": 12, "task_seconds": 0.5},  # overload
+    {"background": "none", "threads": (1,), "rate": 30, "task_seconds": 0.04},  # with short tasks
+)
+"""The workloads that groups and notifications affect most."""
+
 
 class Plan(NamedTuple):
     """A deployment, its traffic, and what goes wrong."""
 
     incidents: tuple = ()
     store: str = "aws"
-    """A profile of the simulated cloud, `sqlite`, or one of the stores with a capacity."""
+    """One of `STORES`."""
     threads: tuple = (8,)
     """The thread count of each worker."""
     has_bursts: bool = False
@@ -43,6 +57,8 @@ class Plan(NamedTuple):
     """How many urgent tasks arrive each second."""
     plain_rate: float = 0.3
     """How many tasks without a deadline arrive each second."""
+    task_seconds: float = 0.2
+    """How long these tasks take on average."""
     ttl: float = 10
     delay: float = 0.3
     """How many seconds a slowdown adds to each request."""
@@ -52,6 +68,8 @@ class Plan(NamedTuple):
     """For how many seconds a culprit runs before it crashes its worker."""
     extra_seconds: float = 0
     """How much longer than usual the phase `during` lasts."""
+    loses_notifications: bool = False
+    """Whether a database's notifications never arrive, as behind a pooler."""
     seed: int = 0
     """The seed of the traffic."""
 
@@ -62,15 +80,30 @@ class Plan(NamedTuple):
 
     def __str__(self):
         workers = "bursts" if self.has_bursts else "workers"
+        store = f"{self.store} without notifications" if self.loses_notifications else self.store
         return (
-            f"{' and '.join(self.incidents)} on {self.store}; "
+            f"{' and '.join(self.incidents)} on {store}; "
             f"{workers} with {'+'.join(map(str, self.threads))} threads; rate={self.rate}, "
-            f"ttl={self.ttl}, background={self.background}, feature={self.feature}"
+            f"task_seconds={self.task_seconds}, ttl={self.ttl}, "
+            f"background={self.background}, feature={self.feature}"
         )
 
 
-def draw(seed):
+def draw(seed, store=None):
     """Return the plan for a seed. Consecutive seeds go through all kinds of incident."""
+    plan = _draw_deployment(seed)
+    chance = random.Random(f"stores {seed}")
+    drawn_store = chance.choice(DATABASES) if chance.random() < 1 / 4 else plan.store
+    plan = plan._replace(store=store or drawn_store)
+    if plan.store not in DATABASES:
+        return plan
+    plan = plan._replace(loses_notifications=chance.random() < 1 / 4)
+    if {"slow hook", *CULPRIT_COUNTS} & set(plan.incidents):  # these need their own workloads
+        return plan
+    return plan._replace(**chance.choice(DATABASE_WORKLOADS))
+
+
+def _draw_deployment(seed):
     chance = random.Random(seed)
     choice = chance.choice
     first = INCIDENTS[seed % len(INCIDENTS)]

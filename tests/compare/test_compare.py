@@ -95,7 +95,7 @@ def test_lasting_trouble_is_printed_without_failing(capsys):
 
 
 @pytest.mark.heavy
-@pytest.mark.parametrize("store", ["aws", "sqlite"])
+@pytest.mark.parametrize("store", ["aws", "sqlite", "postgres"])
 @pytest.mark.parametrize("incident", INCIDENTS)
 def test_each_incident_affects_both_versions(runners, incident, store):
     plan = Plan(incidents=(incident,), store=store, background="long tasks", rate=0.5)

@@ -4,6 +4,7 @@ python -m tests.fleet.fleet workers=64 rate=40 seconds=60
 
 With `profile=aws`, `aws-slow` or `far`, they use the real `S3Store` instead: see cloud.py.
 With `profile=sqlite`, they use the store in local.py.
+With `profile=postgres` or `postgres-far`, they use the store in database.py.
 """
 
 import json
@@ -23,6 +24,7 @@ from buquet.core.keys import CONTROL, DOORBELL
 from buquet.store import Conflict, MemoryStore
 from buquet.store.journal import JOURNAL
 from tests.fleet.cloud import Cloud
+from tests.fleet.database import ROUND_TRIP_SECONDS, Client, Database
 from tests.fleet.local import Connection, Disk
 from tests.simulation.engine import Process, SimClock
 from tests.simulation.run import simulated
@@ -213,6 +215,21 @@ class LocalFleet(Fleet):
         return Connection(self, process)
 
 
+class DatabaseFleet(Fleet):
+    """A fleet with a store that behaves like PostgreSQL."""
+
+    def __init__(self, engine, seed, profile):
+        super().__init__(engine, seed)
+        self.arrivals = random.Random(f"arrivals {seed}")
+        self.database = Database(self, profile, seed)
+        store = Client(self.database, Process(engine, "producer"), is_instant=True)
+        self.queue = Queue(store, chance=random.Random(seed))
+
+    def store_for(self, process, denied=()):
+        assert not denied, "a table has no policies"
+        return Client(self.database, process)
+
+
 @contextmanager
 def new_fleet(seed=1, profile=None):
     with simulated() as engine:
@@ -220,6 +237,10 @@ def new_fleet(seed=1, profile=None):
             yield Fleet(engine, seed)
         elif profile == "sqlite":
             yield LocalFleet(engine, seed)
+        elif profile in ROUND_TRIP_SECONDS:
+            fleet = DatabaseFleet(engine, seed, profile)
+            with mock.patch("buquet.store.patience._random", fleet.database.chance):
+                yield fleet
         else:
             fleet = CloudFleet(engine, seed, profile)
             with fleet.cloud.serving():
