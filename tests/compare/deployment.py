@@ -62,6 +62,7 @@ class Deployment:
             STORES_WITH_CAPACITY[plan.store](fleet, 100)
         if plan.store in DATABASES:
             server = fleet.database
+            server.channel.deliveries = self._deliveries
         else:
             server = fleet.bucket if plan.store == "sqlite" else fleet.cloud
         server.fault = partial(self._fault, server.fault)
@@ -259,6 +260,10 @@ class Deployment:
     def _delay(self, usual_delay, request):
         is_slow = self._is_ongoing("slow spell") or LASTING_SLOWDOWN in self._ends_at
         return usual_delay(request) + (self.plan.delay if is_slow else 0)
+
+    def _deliveries(self, _process, keys):
+        is_down = self._is_ongoing("hang") or self._is_ongoing("refusals")
+        return [] if is_down or self.plan.loses_notifications else [(0, keys)]
 
     def _is_ongoing(self, incident):
         return self.fleet.engine.time < self._ends_at[incident]

@@ -3,12 +3,14 @@
 import random
 from collections import deque
 from contextlib import contextmanager
+from importlib.util import find_spec
 
 import buquet.store
 from buquet import StoreUnavailable, StoreUnclear
 from buquet.store import Conflict
 from tests.fleet.cloud import Request
 from tests.simulation.engine import SimClock
+from tests.simulation.notifications import Channel
 from tests.support.bucket import MemoryBucket
 
 ROUND_TRIP_SECONDS = {"postgres": 0.001, "postgres-far": 0.01}
@@ -16,7 +18,7 @@ SYNC_SECONDS = 0.002
 """How long a write waits for the disk."""
 
 ROW_SECONDS = 0.00005
-"""What each row adds to a request that names several."""
+"""What each row adds to a request."""
 
 SHARED_CONNECTIONS = 3
 
@@ -34,6 +36,15 @@ class Database:
         self.fault = lambda request: None
         self.delay = lambda request: 0
         self._round_trip = ROUND_TRIP_SECONDS[profile]
+        self.channel = Channel(fleet.engine, (self._round_trip + SYNC_SECONDS) / 2)
+
+    def store(self, process, **options):
+        """Return a store that can do what `PostgresStore` can in the imported release."""
+        if find_spec("buquet.store.groups") is None:
+            return Client(self, process, **options)
+        from tests.fleet.grouping import GroupingClient
+
+        return GroupingClient(self, process, **options)
 
     def draw_seconds(self, request, row_count):
         """Return how long a request takes."""
@@ -102,7 +113,7 @@ class Client(MemoryBucket):
     def delete_if(self, key, etag):
         return self._request("delete", key, lambda: self._table.delete_if(key, etag))
 
-    def _request(self, operation, key, execute, row_count=0, *, can_repeat=True):
+    def _request(self, operation, key, execute, row_count=1, *, can_repeat=True):
         if self._is_instant:
             return execute()
         request = Request(self._process, operation, {"Key": key})

@@ -24,7 +24,7 @@ from buquet.core.keys import CONTROL, DOORBELL
 from buquet.store import Conflict, MemoryStore
 from buquet.store.journal import JOURNAL
 from tests.fleet.cloud import Cloud
-from tests.fleet.database import ROUND_TRIP_SECONDS, Client, Database
+from tests.fleet.database import ROUND_TRIP_SECONDS, Database
 from tests.fleet.local import Connection, Disk
 from tests.simulation.engine import Process, SimClock
 from tests.simulation.run import simulated
@@ -222,12 +222,12 @@ class DatabaseFleet(Fleet):
         super().__init__(engine, seed)
         self.arrivals = random.Random(f"arrivals {seed}")
         self.database = Database(self, profile, seed)
-        store = Client(self.database, Process(engine, "producer"), is_instant=True)
+        store = self.database.store(Process(engine, "producer"), is_instant=True)
         self.queue = Queue(store, chance=random.Random(seed))
 
     def store_for(self, process, denied=()):
         assert not denied, "a table has no policies"
-        return Client(self.database, process)
+        return self.database.store(process)
 
 
 @contextmanager
