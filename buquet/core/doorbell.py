@@ -69,6 +69,15 @@ def needs_ring(commit: Commit) -> bool:
     return is_new and is_soon and not is_idle
 
 
+def keys_to_announce(commit: Commit) -> tuple[str, ...]:
+    """Return the key of a commit's new entry, if a worker could start its tasks now."""
+    if not (commit.added and needs_ring(commit)):
+        return ()
+    entry = index.entry_of(commit.new)
+    is_due = entry.due <= commit.at.timestamp() + BUSY_RING_GAP_SECONDS
+    return (entry.key,) if is_due and not entry.is_waiting else ()
+
+
 def encode(ring: Ring) -> bytes:
     """Encode a ring as JSON."""
     return json.dumps(ring._asdict()).encode()

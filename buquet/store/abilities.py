@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from attrs import frozen
 
 from buquet.store.base import Store
 from buquet.store.bulk_reads import BulkReads
+from buquet.store.notifications import Subscription
 
 
 @frozen(kw_only=True)
@@ -18,6 +21,8 @@ class Abilities:
     """Whether one `commit_many` is much cheaper than separate commits."""
     bulk_reads: BulkReads | None = None
     """Reads many objects in one round trip."""
+    subscribe: Callable[[], Subscription] | None = None
+    """Starts listening for the keys in `Change.announce`."""
 
 
 NO_ABILITIES = Abilities()

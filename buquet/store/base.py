@@ -77,6 +77,8 @@ class Change:
     """When work on the change began, by the store's `clock.monotonic`."""
     modified: datetime | None = field(default=None, kw_only=True)
     """For a copy: the time that listings should show for the objects, if the store can set it."""
+    announce: tuple[str, ...] = field(default=(), kw_only=True)
+    """The new entries to tell workers of, if the store has notifications. You can ignore this."""
 
     @property
     def if_absent(self) -> bool:

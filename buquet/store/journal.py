@@ -29,7 +29,7 @@ from buquet.errors import (
     StoreUnavailable,
     StoreUnclear,
 )
-from buquet.store.base import Store
+from buquet.store.base import Change, Store
 
 logger = logging.getLogger(__name__)
 
@@ -100,6 +100,19 @@ class Journal:
         except (StoreAccessDenied, StoreRefused) as error:
             self._skip_records(now, error)
             return
+        self.ensure_start()
+
+    def changes_to_record(self, keys: Sequence[str]) -> list[Change]:
+        """Return the record of any entries among `keys`, for the transaction that deletes them."""
+        entries = [key for key in keys if key.startswith(_ENTRIES)]
+        if not entries:
+            return []
+        body = "\n".join(entries).encode()
+        key = _record_key(self._store.latest(), entries, body)
+        return [Change(key, body, None, is_conditional=False, begun=self._store.clock.monotonic())]
+
+    def ensure_start(self) -> None:
+        """Write the journal's start after a record, unless it is known to exist."""
         if self._known_start is None:
             with suppress(StoreError):  # lists are only slower until a later record has done it
                 self.move_start(EPOCH)

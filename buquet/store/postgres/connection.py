@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import selectors
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 import psycopg
@@ -14,13 +15,15 @@ from buquet.store.postgres.errors import RolledBack
 
 Row = tuple[bytes, ...]
 
-_PRELUDE = b"""SELECT extract(epoch FROM clock_timestamp()),
+NOTIFICATION_TIMEOUT_SECONDS = 1.0
+
+_PRELUDE = b"""SELECT concat_ws(' ', extract(epoch FROM clock_timestamp()), pg_backend_pid(),
     set_config('lock_timeout', $1, true),
     set_config('enable_sort', 'off', true),
     CASE current_setting('jit', true) WHEN 'on' THEN set_config('jit', 'off', true) END,
     CASE current_setting('synchronous_commit')
-        WHEN 'off' THEN set_config('synchronous_commit', 'local', true) END"""
-"""Reads the server's time, and changes these settings for one transaction:
+        WHEN 'off' THEN set_config('synchronous_commit', 'local', true) END)"""
+"""Reads the server's time and process id, and changes these settings for one transaction:
 
 - The server doesn't notice when a waiting client leaves. Without a lock timeout, requests behind a
   locked table would use up all its connections.
@@ -30,6 +33,10 @@ _PRELUDE = b"""SELECT extract(epoch FROM clock_timestamp()),
 - With asynchronous commits, a server crash could lose a submit or undo a claim.
 """
 
+_NOTIFY = b"SELECT set_config('lock_timeout', '50ms', true), pg_notify($1, $2)"
+"""This gets its own transaction. It takes a server-wide lock, which a write would hold until it is
+on disk. The timeout keeps a submit from waiting for another program that does so."""
+
 _SCHEMA_OF_TABLE = b"SELECT relnamespace::regnamespace FROM pg_class WHERE oid = to_regclass($1)"
 """The server quotes the schema's name wherever SQL requires that."""
 
@@ -38,9 +45,11 @@ class Statement(NamedTuple):
     """A statement to run."""
 
     query: str
-    values: Sequence[bytes]
-    table_to_locate: str | None
+    values: Sequence[bytes] = ()
+    table_to_locate: str | None = None
     """A table whose schema is looked up afterwards, in the same transaction."""
+    notification: Sequence[bytes] = ()
+    """A channel and a payload to send after the transaction. If that fails, it is ignored."""
 
 
 class Response(NamedTuple):
@@ -52,18 +61,30 @@ class Response(NamedTuple):
 
 
 class Connection(psycopg.Connection[Any]):
-    """A connection that keeps no state between transactions, so that it works with PgBouncer."""
+    """A connection that, behind a pooler, keeps no state between transactions."""
 
-    _has_responded = False
+    has_pooler: bool | None = None
+    """Whether it leads through a pooler such as PgBouncer; None before the first response."""
+    channels: frozenset[str] = frozenset()
+    """The channels on which it listens."""
 
     def __del__(self, *_: Any) -> None:
         """Don't warn of an open connection. `pgconn` closes itself, except in a forked child."""
 
     def is_usable(self) -> bool:
         """Return False if either side has closed this idle connection, as after a restart."""
-        return not (self.closed or self._is_ready(selectors.EVENT_READ, 0))
+        while not self.closed and is_ready([self.pgconn.socket], selectors.EVENT_READ, 0):
+            if not self.channels:  # only a notification is no sign of trouble
+                return False
+            try:
+                self.pgconn.consume_input()
+            except psycopg.OperationalError:
+                return False
+        return not self.closed
 
-    def run(self, statement: Statement, timeout: float, stall_timeout: float | None) -> Response:
+    def run(
+        self, statement: Statement, timeout: float, stall_timeout: float | None = None
+    ) -> Response:
         """Run a statement as one transaction, in one round trip.
 
         With a `stall_timeout`, a reused connection must answer the prelude within that time. That
@@ -75,11 +96,12 @@ class Connection(psycopg.Connection[Any]):
             psycopg.Error: if the connection breaks.
         """
         libpq = self.pgconn
+        given_pid = libpq.backend_pid
         libpq.enter_pipeline_mode()
         lock_timeout = 0.8 * timeout  # so that the server gives up first, with a clear outcome
         libpq.send_query_params(_PRELUDE, [b"%dms" % max(1000 * lock_timeout, 1)])
         prelude_timeout = timeout
-        if stall_timeout and self._has_responded:
+        if stall_timeout and self.has_pooler is not None:
             prelude_timeout = min(stall_timeout, timeout)
             libpq.send_flush_request()
         self._send(statement)
@@ -87,23 +109,38 @@ class Connection(psycopg.Connection[Any]):
             events = selectors.EVENT_READ | selectors.EVENT_WRITE
             self._wait(events, prelude_timeout if libpq.is_busy() else timeout)
         results = self._read_results(prelude_timeout, timeout)
-        self._has_responded = True
+        if statement.notification:
+            self._await_notification(min(timeout, NOTIFICATION_TIMEOUT_SECONDS))
+        if results[0].ntuples:
+            server_time, backend_pid, *_ = _rows_of(results[0])[0][0].split()
+            # A pooler makes up the process id that it gives to libpq.
+            self.has_pooler = int(backend_pid) != given_pid
         for result in results:
             if result.status == pq.ExecStatus.FATAL_ERROR:
                 message = result.error_field(pq.DiagnosticField.MESSAGE_PRIMARY) or b""
                 sqlstate = result.error_field(pq.DiagnosticField.SQLSTATE) or b""
                 raise RolledBack(message.decode(errors="replace"), sqlstate.decode())
-        prelude, rows = map(_rows_of, results[:2])
+        rows = _rows_of(results[1])
         schemas = _rows_of(results[2]) if statement.table_to_locate else []
-        return Response(float(prelude[0][0]), rows, schemas[0][0].decode() if schemas else None)
+        return Response(float(server_time), rows, schemas[0][0].decode() if schemas else None)
 
     def _send(self, statement: Statement) -> None:
-        query, values, table_to_locate = statement
+        query, values, table_to_locate, notification = statement
         formats = [pq.Format.BINARY] * len(values)
         self.pgconn.send_query_params(query.encode(), values, None, formats, pq.Format.BINARY)
         if table_to_locate:
             self.pgconn.send_query_params(_SCHEMA_OF_TABLE, [table_to_locate.encode()])
         self.pgconn.pipeline_sync()
+        if notification:
+            with suppress(psycopg.Error):  # the write's own response decides
+                self.pgconn.send_query_params(_NOTIFY, notification)
+                self.pgconn.pipeline_sync()
+
+    def _await_notification(self, timeout: float) -> None:
+        try:
+            self._read_results(timeout, timeout)
+        except (psycopg.Error, OSError):
+            self.close()
 
     def _read_results(self, prelude_timeout: float, timeout: float) -> list[PGresult]:
         """Read up to the end of the transaction, since even the commit can fail."""
@@ -118,15 +155,18 @@ class Connection(psycopg.Connection[Any]):
         raise psycopg.OperationalError("the server closed the connection")
 
     def _wait(self, events: int, timeout: float) -> None:
-        if not self._is_ready(events, timeout):
+        if not is_ready([self.pgconn.socket], events, timeout):
             raise TimeoutError(f"no response within {timeout:.1f} s")
         self.pgconn.consume_input()
 
-    def _is_ready(self, events: int, timeout: float) -> bool:
-        # The default, epoll, would take three more system calls for each wait.
-        with getattr(selectors, "PollSelector", selectors.DefaultSelector)() as selector:
-            selector.register(self.pgconn.socket, events)
-            return bool(selector.select(timeout))
+
+def is_ready(sockets: Sequence[int], events: int, timeout: float) -> bool:
+    """Wait up to `timeout` seconds, and return whether one of the sockets is ready."""
+    # The default, epoll, would take three more system calls for each wait.
+    with getattr(selectors, "PollSelector", selectors.DefaultSelector)() as selector:
+        for socket in sockets:
+            selector.register(socket, events)
+        return bool(selector.select(timeout))
 
 
 def _rows_of(result: PGresult) -> list[Row]:

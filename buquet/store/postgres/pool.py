@@ -111,18 +111,32 @@ class Pool:
     """Up to `size` connections, which open on demand. One of them is reserved for heartbeats."""
 
     def __init__(self, parameters: Mapping[str, Any], size: int) -> None:
-        self._for_heartbeats = _Lender(parameters, 1)
+        self.has_pooler: bool | None = None
+        """Whether the last response came through a pooler such as PgBouncer."""
+        self.subscribers: list[Any] = []
+        """The subscriptions that listen on the heartbeats' connection."""
+        self.for_heartbeats = _Lender(parameters, 1)
         self._for_others = _Lender(parameters, size - 1)
 
     def lend(self, use: Callable[[Connection], T], timeout: float, now: float) -> T:
         """Call `use` with a connection. Wait `timeout` seconds for a turn, and again to connect."""
-        lender = self._for_heartbeats if is_heartbeat() else self._for_others
-        return lender.lend(use, timeout, now)
+        if not is_heartbeat():
+            return self._for_others.lend(use, timeout, now)
+        try:
+            return self.for_heartbeats.lend(use, timeout, now)
+        finally:
+            self._interrupt_subscribers()
 
     def close(self) -> None:
         """Close the idle connections. The pool can still be used."""
-        self._for_heartbeats.close_idle()
+        self.for_heartbeats.close_idle()
         self._for_others.close_idle()
+        self._interrupt_subscribers()
+
+    def _interrupt_subscribers(self) -> None:
+        """Wake the subscribers, since their socket may have been read or closed."""
+        for subscriber in list(self.subscribers):
+            subscriber.interrupt()
 
 
 _pools: WeakValueDictionary[object, Pool] = WeakValueDictionary()

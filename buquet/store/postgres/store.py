@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 import secrets
 from collections.abc import Iterable, Sequence
@@ -13,13 +14,17 @@ import psycopg
 
 from buquet.errors import StoreError, StoreUnavailable, StoreUnclear
 from buquet.store.abilities import Abilities, HasAbilities
-from buquet.store.base import PAGE, Conflict, Listed, Stored
+from buquet.store.base import PAGE, Change, Conflict, Listed, Stored
 from buquet.store.bucket import BucketStore, is_committing
+from buquet.store.groups import CommitGroups
+from buquet.store.notifications import Announcer
 from buquet.store.postgres.bulk_reads import PostgresBulkReads
 from buquet.store.postgres.connection import Connection, Row, Statement
 from buquet.store.postgres.errors import RolledBack, to_store_error
 from buquet.store.postgres.pool import Pool, shared_pool
+from buquet.store.postgres.subscription import PostgresSubscription
 from buquet.store.postgres.url import parse_url
+from buquet.store.postgres.writes import write_statement
 from buquet.store.tracebacks import hiding_locals
 
 CREATE_TABLE = """CREATE TABLE {table} (
@@ -40,12 +45,9 @@ GET = "SELECT body, etag FROM {table} WHERE key = $1 AND etag <> $2"
 # With COLLATE, the order is right even if someone has created the table without it.
 LIST = """SELECT key, extract(epoch FROM modified)::text FROM {table}
     WHERE key LIKE $1 AND key COLLATE "C" > $2 ORDER BY key COLLATE "C" LIMIT $3::text::int"""
-INSERT = "INSERT INTO {table} (key, body, etag, modified) VALUES ($1, $2, $3, now())"
-CHANGES = "SET body = $2, etag = $3, modified = now()"
-CREATE = f"{INSERT} ON CONFLICT (key) DO NOTHING RETURNING etag"
-UPSERT = f"{INSERT} ON CONFLICT (key) DO UPDATE {CHANGES} RETURNING etag"
-UPDATE = f"UPDATE {{table}} {CHANGES} WHERE key = $1 AND etag = $4 RETURNING etag"
 DELETE_IF = "DELETE FROM {table} WHERE key = $1 AND etag = $2 RETURNING etag"
+
+MAX_CHANNEL_CHARS = 63
 
 REQUESTS = ("get", "put", "list", "delete", "commit")
 
@@ -72,9 +74,16 @@ class PostgresStore(BucketStore, HasAbilities):
         self._target = parse_url(url)
         self._quoted_table = ".".join(f'"{name}"' for name in self._target.table.split("."))
         super().__init__(**options)
+        self._announcer = Announcer(self.clock)
+        self._groups: CommitGroups | None = None
         # Groups and bulk reads would bypass the methods of a subclass.
         if all(getattr(type(self), name) is getattr(PostgresStore, name) for name in REQUESTS):
-            self._abilities = Abilities(bulk_reads=PostgresBulkReads(self._request_if_table_exists))
+            self._groups = CommitGroups(self, partial(self._write, is_checked=True))
+            self._abilities = Abilities(
+                groups_commits=True,
+                bulk_reads=PostgresBulkReads(self._request_if_table_exists),
+                subscribe=self._subscribe,
+            )
 
     def create_client(self) -> Pool:
         """Return this process's connection pool."""
@@ -95,20 +104,17 @@ class PostgresStore(BucketStore, HasAbilities):
         self, key: str, body: bytes, *, if_match: str | None = None, if_absent: bool = False
     ) -> str | Conflict:
         """Write an object, on a condition if one is given, and return its new etag."""
-        etag = secrets.token_hex(12)
-        query = CREATE if if_absent else UPSERT
-        values: list[str | bytes] = [key, body, etag]
-        if if_match:
-            query = UPDATE
-            values.append(if_match)
-        try:
-            rows = self._request("put", query, values)
-        except StoreError as error:
-            if error.code != NO_SUCH_TABLE:
-                raise
-            self._create_table()
-            rows = self._request("put", query, values)
-        return etag if rows else Conflict()
+        is_conditional = if_absent or bool(if_match)
+        change = Change(key, body, if_match or None, is_conditional=is_conditional, begun=math.inf)
+        return self._write([change], is_checked=is_committing.get())[0]
+
+    def commit(self, change: Change) -> str | Conflict:
+        """Put the object if its condition holds, and change its entries in the same transaction."""
+        return self._groups.commit(change) if self._groups else super().commit(change)
+
+    def commit_many(self, changes: Sequence[Change]) -> list[str | Conflict | StoreError]:
+        """Make several changes, each on its own condition, with few transactions."""
+        return self._groups.commit_many(changes) if self._groups else super().commit_many(changes)
 
     def list(self, prefix: str, *, after: str = "", limit: int = PAGE) -> list[Listed]:
         """Return the keys that start with `prefix` and sort after `after`, in order."""
@@ -129,9 +135,49 @@ class PostgresStore(BucketStore, HasAbilities):
         """Delete an object if it has this etag, and return whether it was deleted."""
         return bool(self._request_if_table_exists("delete", DELETE_IF, key, etag))
 
+    def _write(self, changes: Sequence[Change], *, is_checked: bool) -> Sequence[str | Conflict]:
+        """Make changes in one transaction, and announce their new entries.
+
+        With `is_checked`, the caller finds out whether an unclear write took effect.
+        """
+        etag = secrets.token_hex(12)
+        query, values = write_statement(changes, etag)
+        send = partial(
+            self._request,
+            "put",
+            query,
+            values,
+            is_repeatable=not any(change.is_conditional for change in changes),
+            is_checked=is_checked,
+            notification=self._notification(changes),
+        )
+        try:
+            rows = send()
+        except StoreError as error:
+            if error.code != NO_SUCH_TABLE:
+                raise
+            self._create_table()
+            rows = send()
+        written = {key.decode() for (key,) in rows}
+        return [etag if change.key in written else Conflict() for change in changes]
+
+    def _notification(self, changes: Sequence[Change]) -> Sequence[bytes]:
+        keys = self._announcer.keys_to_announce(changes)
+        # A pooler may not accept two transactions in one round trip.
+        if not keys or self.client.has_pooler is not False:
+            return ()
+        return self._channel().encode(), "\n".join(keys).encode()
+
+    def _subscribe(self) -> PostgresSubscription:
+        return PostgresSubscription(self.client, self._channel(), self.clock)
+
+    def _channel(self) -> str:
+        table = re.sub(r"[^\w.]", "", self._quoted_table, flags=re.ASCII)
+        return f"buquet:{table}"[:MAX_CHANNEL_CHARS]
+
     def _create_table(self) -> None:
         try:
-            self._request("put", CREATE_TABLE, ())
+            self._request("put", CREATE_TABLE, (), is_repeatable=False)
         except StoreError as error:
             if error.code not in TABLE_EXISTS:
                 raise
@@ -146,12 +192,20 @@ class PostgresStore(BucketStore, HasAbilities):
                 raise
             return []
 
-    def _request(self, request: str, query: str, values: Sequence[str | bytes]) -> Sequence[Row]:
+    def _request(
+        self,
+        request: str,
+        query: str,
+        values: Sequence[str | bytes],
+        *,
+        is_repeatable: bool = True,
+        is_checked: bool = False,
+        notification: Sequence[bytes] = (),
+    ) -> Sequence[Row]:
         """Run a statement, and retry it where that is safe."""
         encoded = [each.encode() if isinstance(each, str) else each for each in values]
         pool: Pool = self.client
-        # The caller of a commit checks whether an unclear write took effect, and else repeats it.
-        can_resend = request != "put" or query == UPSERT or is_committing.get()
+        can_resend = is_repeatable or is_checked
         is_sent = False
         is_unclear = False
         problems = []
@@ -162,7 +216,10 @@ class PostgresStore(BucketStore, HasAbilities):
             waited = self.clock.monotonic() - started_at
             seconds_left = max(timeout - waited, timeout / 3)
             stall_timeout = self._stall_timeout(seconds_left) if can_resend else None
-            return self._run(connection, query, encoded, seconds_left, stall_timeout)
+            statement = Statement(query, encoded, notification=notification)
+            rows = self._run(connection, statement, seconds_left, stall_timeout)
+            pool.has_pooler = connection.has_pooler
+            return rows
 
         for timeout in self.try_timeouts(request):
             started_at = self.clock.monotonic()
@@ -175,7 +232,7 @@ class PostgresStore(BucketStore, HasAbilities):
             # Without a SQLSTATE, the server hasn't confirmed a rollback.
             is_unclear |= request == "put" and is_sent and not problems[-1].code
             # If a conditional write did take effect, its retry would report a conflict.
-            if (is_unclear and query != UPSERT) or not isinstance(problems[-1], StoreUnavailable):
+            if (is_unclear and not is_repeatable) or not isinstance(problems[-1], StoreUnavailable):
                 break
         if is_unclear:
             raise StoreUnclear(f"A write may or may not have taken effect. {problems[-1]}")
@@ -184,15 +241,16 @@ class PostgresStore(BucketStore, HasAbilities):
     def _run(
         self,
         connection: Connection,
-        query: str,
-        values: Sequence[bytes],
+        statement: Statement,
         timeout: float,
         stall_timeout: float | None,
     ) -> Sequence[Row]:
         """Run a statement once, and learn the server's time and the table's schema from it."""
         table = self._quoted_table
         has_schema = "." in table
-        statement = Statement(query.format(table=table), values, None if has_schema else table)
+        statement = statement._replace(
+            query=statement.query.format(table=table), table_to_locate=None if has_schema else table
+        )
         sent_at = self.clock.monotonic()
         response = connection.run(statement, timeout, stall_timeout)
         elapsed = self.clock.monotonic() - sent_at

@@ -29,7 +29,7 @@ ENTRY_TO_BATCH_WRITE_SECONDS = 0.1
 def read_and_claim(context: ClaimContext, first: Candidate) -> None:
     """Read the batch of `first`, and claim as many of its tasks as can start.
 
-    On SQLite, similar one-task batches are read and claimed along with it.
+    If the store groups its commits, similar one-task batches are read and claimed along with it.
     """
     dispatcher = context.dispatcher
     clock = context.ledger.store.clock

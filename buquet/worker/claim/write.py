@@ -1,6 +1,6 @@
 """Writes a group of batches: each commit stores results, settles its batch, and claims more tasks.
 
-A store that shares commits gets the whole group in one call. On S3 a group has one batch.
+A store that groups its commits gets the whole group in one call. On S3 a group has one batch.
 
 Each try has five steps: `_draft` applies results and finds claimable tasks, `_reserve` lets the
 scheduler choose, `Ledger.commit_many` writes, `_apply_commit_result` records the answer, and
@@ -88,15 +88,15 @@ def write_result(context: ClaimContext, outcome: Outcome) -> None:
     # the poll loop wakes in time to write it.
     if not held.should_write():
         context.dispatcher.timer.wake(held.seconds_until_flush())
-    elif context.abilities.groups_commits:
+    elif held.is_grouped:
         write_waiting_results(context)
     else:
         write_group(context, [Write(held)])
 
 
 def write_waiting_results(context: ClaimContext) -> None:
-    """Write the waiting results of all batches, as one group."""
-    waiting = [held for held in context.batches.all() if held.outcomes]
+    """Write the waiting results of all grouped batches, as one group."""
+    waiting = [held for held in context.batches.all() if held.outcomes and held.is_grouped]
     write_group(context, [Write(held) for held in waiting if held.may_write()])
 
 

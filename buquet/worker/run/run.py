@@ -41,6 +41,7 @@ from buquet.worker.run.catch_up import CatchUpThread, WorkerSweeper
 from buquet.worker.run.crashes import recover_from_crashes
 from buquet.worker.run.expiry import Expiry
 from buquet.worker.run.hook_threads import HookThreads
+from buquet.worker.run.listener import listening
 from buquet.worker.run.lost_queue import LostQueue
 from buquet.worker.run.poller import Poller
 from buquet.worker.run.pool import Pool
@@ -241,7 +242,8 @@ class Run:
                     self._plan_schedules()
                 if self._burst and self._settings.prune_after:
                     burst.start_pruning(self.threads, self._settings.prune_after, should_stop)
-                self.poller.run(should_stop, self.threads.start_scan, burst=self._burst)
+                with listening(self._context, self.threads):
+                    self.poller.run(should_stop, self.threads.start_scan, burst=self._burst)
             finally:
                 self.stopper.stop()
                 self.is_stoppable = False

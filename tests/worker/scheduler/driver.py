@@ -48,7 +48,9 @@ class Driver:
             sweep_interval=None,
         )
         self.usage = Usage()
-        self.scheduler = Scheduler(settings, self.usage, NOW, is_remote=is_remote, salt=1)
+        self.scheduler = Scheduler(
+            settings, self.usage, NOW, is_remote=is_remote, groups_commits=not is_remote, salt=1
+        )
         self.index, self.claims, self._numbers = [], [], count()
         self.at(0)
         self.scheduler.handlers_changed(

@@ -27,7 +27,7 @@ from buquet.worker.scheduler.load import Load
 from buquet.worker.scheduler.roster import Roster
 
 MAX_BATCHES_PER_CLAIM = 100
-"""The most one-task batches that are claimed in one call, on a store with group commit (SQLite)."""
+"""The most one-task batches that are claimed in one call, on a store that groups its commits."""
 
 
 @define(eq=False)
@@ -49,6 +49,7 @@ class Reads:
     _claim_margin: ClaimMargin
     _poll_max: float
     _is_remote: bool
+    _groups_commits: bool
     _sweeps: bool
     _expected_tasks: int = 0
     """The tasks for other threads, in the batches that are being read."""
@@ -75,9 +76,13 @@ class Reads:
             # The reads in progress may return claim hints that make this read unnecessary.
             return None
         # On a local store, parallel reads gain nothing, because they only wait for the GIL.
-        reads_ahead = self._is_remote and not needs_free_thread
+        # A group does its own prefetching.
+        reads_ahead = self._is_remote and not (needs_free_thread or self._can_lead_group(batch))
         prefetch_count = self._rules.prefetch_count(batch.kind) if reads_ahead else 0
         return batch if self._load.free_threads + prefetch_count > self._expected_tasks else None
+
+    def _can_lead_group(self, batch: Candidate) -> bool:
+        return self._groups_commits and batch.tasks <= 1 and not self._rules.is_limited(batch.kind)
 
     def _may_be_taken(self, batch: Candidate) -> bool:
         """Return whether a batch is in the share of a peer, which may have claimed it already."""
@@ -120,10 +125,10 @@ class Reads:
     def begin_similar(self, first_batch: Candidate) -> list[Candidate]:
         """Return more batches to claim together with one, and record that they are being read.
 
-        This applies only on a local store, to one-task batches of the same kind with short tasks.
+        This applies only to one-task batches of the same kind with short tasks.
         """
         batches: list[Candidate] = []
-        if self._is_remote or first_batch.tasks > 1 or self._rules.is_limited(first_batch.kind):
+        if not self._can_lead_group(first_batch):
             return batches
         max_batches = min(self._rules.prefetch_count(first_batch.kind), MAX_BATCHES_PER_CLAIM) - 1
         while len(batches) < max_batches:
@@ -133,6 +138,9 @@ class Reads:
             if batch.kind != first_batch.kind or batch.tasks > 1 or batch.needs_free_thread:
                 break
             if batch.tenant and self._round_robin.is_slow(batch.tenant, batch.kind):
+                break
+            # Races for a peer's share would delay the tasks of this worker's own share.
+            if self._is_remote and self._may_be_taken(batch) != self._may_be_taken(first_batch):
                 break
             self.begin(batch)
             batches.append(batch)

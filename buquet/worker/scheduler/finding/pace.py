@@ -24,8 +24,8 @@ REVISION_CHECK_SECONDS = 0.025
 Such a check is almost free."""
 
 MAX_LISTED_KEYS_PER_SECOND = 5000
-"""How many keys per second polls may list on a local store, where any write can trigger a poll.
-This keeps polling to a few percent of a core."""
+"""How many keys per second polls may list if any write can trigger a poll, as on a local store or
+with notifications. This keeps polling to a few percent of a core."""
 
 PEEKED_KEYS_PER_SECOND = 500
 """Slows peeks at a local store down, to ten per `poll_max` at the slowest. In a flood of short
@@ -181,6 +181,9 @@ class Pace:
         if rings.is_readable and polled_at > in_turns_until and not scans.has_long_backlog:
             watch_at = self._roster.next_watch(polled_at, self._poll_max)
             poll_at = min(watch_at, max(poll_at, scans.poll_needed_at))
+        if rings.is_notified:
+            pause = scans.keys_in_last_poll / MAX_LISTED_KEYS_PER_SECOND
+            poll_at = min(poll_at, polled_at + max(pause, self._poll_min or 0))
         return PollTimes(poll_at, self._next_doorbell_read())
 
     def _pause_since_claim(self, moment: float) -> float:

@@ -31,6 +31,8 @@ class Rings:
     """Whether the doorbell has rung since the last poll began."""
     needs_peek: bool = False
     """Whether it has rung since the last poll or peek began."""
+    is_notified: bool = False
+    """Whether an entry in this worker's share has been announced since the last poll began."""
     was_poll_rung: bool = False
     """Whether a ring has prompted the last poll."""
     read_at: float = 0.0
@@ -75,7 +77,8 @@ class Rings:
 
     def note_poll(self) -> None:
         """Record that a poll begins. It will find the entries of all rings so far."""
-        self.was_poll_rung = self.needs_poll
+        self.was_poll_rung = self.needs_poll or self.is_notified
+        self.is_notified = False
         self.needs_poll = False
         self.needs_peek = False
 

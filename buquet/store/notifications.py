@@ -1,0 +1,62 @@
+"""Notifications, which tell workers of new entries. They may be lost, repeated or malformed."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import Protocol
+
+from attrs import define
+
+from buquet.clock import Clock
+from buquet.store.base import Change
+
+NOTIFICATION_GAP_SECONDS = 0.02
+MAX_NOTIFICATIONS_IN_A_ROW = 10
+"""After this many, a process sends or receives only one per gap, since each costs a poll."""
+
+MAX_KEYS_PER_NOTIFICATION = 20
+"""A key has up to 300 bytes, and PostgreSQL allows 8,000."""
+
+
+class Subscription(Protocol):
+    """One worker's supply of notifications. Its methods raise no errors."""
+
+    def receive(self, timeout: float) -> list[str]:
+        """Wait up to `timeout` seconds for announced keys. This may return early without any."""
+
+    def interrupt(self) -> None:
+        """End the current or next wait. Only this method may be called from another thread."""
+
+    def close(self) -> None:
+        """Stop listening."""
+
+
+@define(eq=False)
+class NotificationRate:
+    """Limits the rate of notifications."""
+
+    _clock: Clock
+    _next_at: float = -math.inf
+
+    def seconds_to_wait(self) -> float:
+        """Return how long it takes until the next notification is allowed."""
+        return max(self._next_at - self._clock.monotonic(), 0)
+
+    def count(self) -> None:
+        """Count a notification."""
+        most_saved = (MAX_NOTIFICATIONS_IN_A_ROW - 1) * NOTIFICATION_GAP_SECONDS
+        earliest = self._clock.monotonic() - most_saved
+        self._next_at = max(self._next_at, earliest) + NOTIFICATION_GAP_SECONDS
+
+
+class Announcer(NotificationRate):
+    """Chooses the notifications that a store sends."""
+
+    def keys_to_announce(self, changes: Sequence[Change]) -> list[str]:
+        """Return the keys for one notification about these changes, if the rate allows one."""
+        keys = [key for change in changes for key in change.announce]
+        if not keys or self.seconds_to_wait():
+            return []
+        self.count()
+        return keys[:MAX_KEYS_PER_NOTIFICATION]
