@@ -53,7 +53,8 @@ def speed(rows: Sequence[Row], stores: Stores, settings: Settings) -> Iterator[F
         cells = []
         for row in rows:
             runs = [getattr(result, field) for result in results[row]]
-            cells.append(_cell(row, unit, runs))
+            note = row.queue.note if field == "tasks_per_second" else ""
+            cells.append(_cell(row, unit, runs, note))
         yield _column(title, cells)
     yield Figure(what="load average after each trial", unit="", runs=tuple(loads))
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import psutil
 from attrs import frozen
 
-from scripts.bench.django_rows import CONCURRENCY, MANAGE, Row, installed
+from scripts.bench.django_rows import CONCURRENCY, Row, installed
 from scripts.bench.django_stores import Stores
 from scripts.bench.processes import PATIENCE_SECONDS, await_true
 from scripts.bench.race import PROGRAMS
@@ -51,7 +51,7 @@ class Project:
 
     def migrate(self) -> None:
         """Create the queue's tables."""
-        self._run(*MANAGE, "migrate")
+        self._run(*self.row.queue.migrate)
 
     def submit(self, phase: str, count: int, *, gap: float = 0) -> None:
         """Submit tasks one by one from a new process, `gap` seconds apart on average."""

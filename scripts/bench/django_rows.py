@@ -34,6 +34,10 @@ class Queue:
     extras: tuple[str, ...] = ()
     """What to install besides the package and Django."""
     pool: str = ""
+    migrate: tuple[str, ...] = (*MANAGE, "migrate")
+    """The arguments with which Python creates the queue's tables."""
+    note: str = ""
+    """What you need to know to compare its throughput."""
 
 
 @frozen
@@ -92,11 +96,19 @@ PROCRASTINATE = Queue(
     worker=(*MANAGE, "procrastinate", "worker", f"--concurrency={CONCURRENCY}"),
     extras=(PSYCOPG,),
 )
+PGQUEUER = Queue(
+    package="pgqueuer",
+    app="with_pgqueuer",
+    worker=("-m", "with_pgqueuer.tasks", "worker"),
+    extras=("asyncpg", PSYCOPG),
+    migrate=("-m", "with_pgqueuer.tasks", "install"),
+    note="stores no results, and deletes the arguments of finished tasks",
+)
 
 ROWS = (
     *(Row("sqlite", queue) for queue in (BUQUET, HUEY, TASKS_DB, Q2)),
     *(Row("redis", queue) for queue in (CELERY_PREFORK, CELERY_THREADS, RQ)),
-    *(Row("postgres", queue) for queue in (BUQUET, TASKS_DB, Q2, PROCRASTINATE)),
+    *(Row("postgres", queue) for queue in (BUQUET, TASKS_DB, Q2, PROCRASTINATE, PGQUEUER)),
 )
 
 

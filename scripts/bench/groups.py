@@ -14,6 +14,7 @@ from scripts.bench import (
     overdue,
     overload,
     postgres,
+    postgres_load,
     process,
     prompt,
     s3,
@@ -47,7 +48,13 @@ GROUPS: dict[str, Measure] = {
     "workflows": workflows.measure,
     "mechanisms": mechanisms.measure,
 }
-WORKLOADS: dict[str, Measure] = GROUPS | {"scale.overdue": overdue.measure} | django.parts()
+WORKLOADS: dict[str, Measure] = {
+    **GROUPS,
+    "scale.overdue": overdue.measure,
+    "postgres.polls": postgres.measure_polls,
+    **postgres_load.parts(),
+    **django.parts(),
+}
 """All that can be run by name: the groups, and parts of some."""
 
 ON_SEAWEEDFS = {"fleet", "prompt", "overload", "s3", "commit", "limits"}

@@ -1,4 +1,4 @@
-"""How long a poll takes on PostgreSQL: after many tasks, and during a long transaction."""
+"""The `postgres` group: workers under load, and polls after many tasks."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from time import perf_counter
 import psycopg
 
 from buquet import Queue, Worker, connect
+from scripts.bench import postgres_load
 from scripts.bench.figures import Figure
 from scripts.bench.settings import Settings
 from tests.support.postgres import Postgres, postgres_programs, postgres_server
@@ -49,10 +50,16 @@ def add_finished_tasks(server: Postgres, url: str, entry: str, count: int) -> No
 
 
 def measure(settings: Settings) -> Iterator[Figure]:
-    """Time a listing of the whole index, which is a worker's most expensive poll."""
+    """Run both parts of the group."""
     if postgres_programs() is None:
         print("postgres is left out. Install Debian's package postgresql.", file=sys.stderr)
         return
+    yield from measure_polls(settings)
+    yield from postgres_load.measure(settings)
+
+
+def measure_polls(settings: Settings) -> Iterator[Figure]:
+    """Time a listing of the whole index, which is a worker's most expensive poll."""
     count = settings.sized(FINISHED_TASKS)
     with postgres_server() as server, connect(server.url()) as queue:
         url = server.url()

@@ -56,7 +56,7 @@ def test_a_group_is_measured_and_stdout_holds_json_alone(
 
 
 @pytest.mark.heavy
-def test_the_postgres_group_times_polls_with_and_without_an_open_transaction(
+def test_the_postgres_group_times_polls_and_workers_under_load(
     bench: Bench, capfd: pytest.CaptureFixture[str]
 ) -> None:
     assert bench("postgres", "--json", "--runs=1", "--part=0.01") == 0
@@ -65,6 +65,8 @@ def test_the_postgres_group_times_polls_with_and_without_an_open_transaction(
     values = {figure["what"]: figure["value"] for figure in figures}
     assert values["a poll after 1,000 tasks and a vacuum"] > 0
     assert values["a poll after 1,000 tasks in an open transaction"] > 0
+    assert values["backlog-far: throughput"] > 0
+    assert values["traffic: start latency, p50"] > 0
 
 
 @pytest.mark.heavy

@@ -33,6 +33,7 @@ def project(tmp_path):
                 "django-tasks-db, PostgreSQL",
                 "django-q2, PostgreSQL",
                 "procrastinate, PostgreSQL",
+                "pgqueuer, PostgreSQL",
             ],
         ),
         ("django.kill.redis.celery-threads", django.kill, ["celery, threads, Redis"]),
