@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from datetime import datetime, timedelta
 from typing import cast
@@ -9,11 +10,14 @@ from typing import cast
 from attrs import define, field, frozen
 
 from buquet.client.query import sql, stats
-from buquet.client.query.budget import MeteredStore
+from buquet.client.query.budget import MeteredStore, needs_budget
 from buquet.client.query.stats import Stats
 from buquet.client.queue import Queue
 from buquet.concurrency.threads import taking_turns
+from buquet.core.keys import minute_of
+from buquet.core.model import Task
 from buquet.core.records import Ended, WorkerRecord
+from buquet.core.timing import ended_at
 from buquet.errors import BuquetError
 from buquet.store import Store
 from buquet.store.base import SqlStore
@@ -88,12 +92,17 @@ class SnapshotCache:
     def _take_snapshot(self) -> tuple[QueueSnapshot | BuquetError, int]:
         queue = self._queue
         store = MeteredStore(queue.store)
-        if not isinstance(queue.store, SqlStore):  # SQLite's reads are free, and not metered
+        if needs_budget(queue.store):
             queue = Queue(cast(Store, store))
+        read_ends: dict[int, Counter[str]] = defaultdict(Counter)
+
+        def count_end(task: Task) -> None:
+            read_ends[minute_of(ended_at(task))][task.status] += 1
+
         try:
             workers = queue.inspector.with_task_names(queue.workers())
             known = self._queue.inspector.queue_by_type(workers)  # the copy has no handlers
-            found = queue.inspector.stats(workers, known=known)
+            found = queue.inspector.stats(workers, known=known, on_ended=count_end)
             now = queue.now()
             self._remember_workers(workers, now)
             ended = stats.ended_per_minute(
@@ -101,6 +110,8 @@ class SnapshotCache:
             )
             if isinstance(queue.store, SqlStore):
                 ended = self._with_stored_ends(queue.store, ended)
+            else:  # a stopped worker's record is gone, but the tiles still count its failures
+                ended = tuple(_with_read_ends(each, read_ends[each.minute]) for each in ended)
             return QueueSnapshot(now, workers, ended, found, bool(self._stored_ends)), store.spent
         except BuquetError as error:  # cached like a snapshot
             return error, store.spent
@@ -124,6 +135,11 @@ class SnapshotCache:
         self._records = {
             name: record for name, record in known.items() if record.heartbeat_at > earliest
         }
+
+
+def _with_read_ends(reported: Ended, read: Counter[str]) -> Ended:
+    stored = Ended(reported.minute, failed=read["failed"], expired=read["expired"])
+    return _larger_counts(reported, stored)
 
 
 def _larger_counts(reported: Ended, stored: Ended) -> Ended:

@@ -7,7 +7,13 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from buquet.store.base import PAGE, Listed, Store, Stored, StoreProxy
+from buquet.store.abilities import abilities_of
+from buquet.store.base import PAGE, Listed, SqlStore, Store, Stored, StoreProxy
+
+
+def needs_budget(store: Store) -> bool:
+    """Return whether reading a store costs a request for each batch."""
+    return not (isinstance(store, SqlStore) or abilities_of(store).bulk_reads)
 
 
 class BudgetExhausted(Exception):

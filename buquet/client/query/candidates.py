@@ -9,15 +9,19 @@ from functools import cached_property
 from itertools import groupby, islice, takewhile
 from operator import attrgetter
 
-from attrs import define, field, frozen
+from attrs import define, evolve, field, frozen
 
 from buquet.client.query.budget import MeteredStore
 from buquet.client.query.selection import Selection
+from buquet.client.query.words import header_spellings, required_words
 from buquet.clock import EPOCH
 from buquet.core import keys
 from buquet.core.keys import Entry
 from buquet.core.model import Batch, TaskStatus
+from buquet.core.times import rfc3339
 from buquet.store import PAGE, Listed, Store, walk
+from buquet.store.abilities import abilities_of
+from buquet.store.bulk_reads import BulkReads, ObjectFilter
 
 MODIFIED_TIME_TOLERANCE = timedelta(minutes=1)
 """How far a stored object's modification time may differ from the timestamps of its tasks, which
@@ -28,6 +32,9 @@ RECENT_TASKS_TO_LIST = 120
 
 SMALL_BUCKET_PAGES = 5
 """A bucket is small if about this many requests list all its batches."""
+
+SEARCHED_BATCHES_PER_READ = 50
+"""Reading one batch is taken to cost as much as letting the store search this many."""
 
 READ_SHARE_OF_BUDGET = 0.38
 """The fraction of a search's allowed requests that is reserved for reading batches rather than
@@ -95,6 +102,11 @@ class KeyLister:
     meter: MeteredStore
     is_partial: bool = field(default=False, init=False)
     """Whether a listing was cut short, so that batches may be missing."""
+
+    @cached_property
+    def bulk_reads(self) -> BulkReads | None:
+        """The store's bulk reads, if it has any."""
+        return abilities_of(self.store).bulk_reads
 
     @cached_property
     def first_entries(self) -> list[Listed]:
@@ -168,6 +180,8 @@ class KeyLister:
 
         `first` is the first page of keys, if the caller has already listed it.
         """
+        if self.bulk_reads and (prefix == keys.BATCHES or first is None or len(first) == PAGE):
+            return self._search(self.bulk_reads, prefix, after)
         listed = list(first or ())
         if first is None or len(first) == PAGE:
             pages = max(self._pages_left(), 1)
@@ -177,9 +191,40 @@ class KeyLister:
             self.is_partial |= len(listed) - len(first or ()) == most
         return list(candidates_of(listed, self.wanted))
 
+    def _search(self, bulk_reads: BulkReads, prefix: str, after: str) -> list[CandidateBatch]:
+        object_filter = _object_filter(self.wanted)
+        matches = bulk_reads.search(prefix, object_filter, after=after)
+        if prefix == keys.BATCHES or object_filter == ObjectFilter():
+            return list(candidates_of(matches, self.wanted))
+        # An entry that doesn't match may belong to a batch whose object does.
+        listed = bulk_reads.search(prefix, ObjectFilter(), after=after)
+        entries = list(candidates_of(listed, self.wanted))
+        matching_ids = {each.batch_id for each in candidates_of(matches, self.wanted)}
+        return [evolve(each, needs_object=each.batch_id not in matching_ids) for each in entries]
+
+    def is_search_cheaper(self, reads: int) -> bool:
+        """Return whether a list that has read this many batches should search for the rest.
+
+        A search examines the whole history, which would slow down a list of a few recent tasks.
+        """
+        if reads <= RECENT_TASKS_TO_LIST:
+            return False
+        return reads * SEARCHED_BATCHES_PER_READ > self.walk_requests * PAGE
+
     def _pages_left(self) -> float:
         reads = 2 if TaskStatus.PENDING in self.wanted.statuses else 1
         return self.meter.most * (1 - reads * READ_SHARE_OF_BUDGET) - self.meter.spent
+
+
+def _object_filter(wanted: Selection) -> ObjectFilter:
+    words = [[word.encode() for word in group] for group in required_words(wanted)]
+    if wanted.statuses and TaskStatus.PENDING not in wanted.statuses:  # which isn't stored
+        words.append([f'"{status}"'.encode() for status in wanted.statuses])
+    return ObjectFilter(
+        words=(*header_spellings(wanted), *words),
+        written_since=earliest_write(wanted),
+        updated_before=rfc3339(wanted.until) if wanted.until else "",
+    )
 
 
 def estimate_pages(first_objects: list[Listed]) -> float:

@@ -12,6 +12,8 @@ from operator import attrgetter
 from attrs import define, evolve, field
 
 from buquet.client.query import listing, sql
+from buquet.client.query.bulk import read_batches
+from buquet.client.query.candidates import CandidateBatch
 from buquet.client.query.listing import EndedIndex
 from buquet.client.query.read_ahead import read_each
 from buquet.client.query.selection import QueueFilter, Selection
@@ -26,18 +28,27 @@ from buquet.client.query.stats import (
 )
 from buquet.concurrency.fan_out import act_on_each
 from buquet.core import keys, slots
-from buquet.core.backlog import Backlog, is_late
+from buquet.core.backlog import NEAR_DEADLINE, Backlog, is_late
+from buquet.core.calls import DJANGO_PREFIX
 from buquet.core.index import INDEXED_STATUSES, PARK_AHEAD_BY, entry_of
 from buquet.core.keys import Entry, minute_of
-from buquet.core.model import TaskStatus, changed
+from buquet.core.model import FLAT_KEYS, Batch, Task, TaskStatus, changed
 from buquet.core.records import ALL_TASK_TYPES, QUEUE_PAUSE_PREFIX, WorkerRecord, pause_ends
 from buquet.ledger.ledger import Ledger
 from buquet.ledger.reader import SINGLE_BATCH_ERRORS
 from buquet.store import PAGE
+from buquet.store.abilities import abilities_of
 from buquet.store.base import SqlStore
+from buquet.store.bulk_reads import BulkReads, ObjectFilter
 
 MAX_EXACT_BATCHES = 100
 """Up to this many unfinished batches, `stats` reads them all and counts exactly."""
+
+MAX_EXACT_BATCHES_IN_BULK = 3000
+"""The same limit for a store that reads in bulk."""
+
+_MIXED_BATCHES = ObjectFilter(words=[[b"schedule_at", f'"{FLAT_KEYS}",'.encode()]])
+"""Finds the batches whose tasks may differ in due time, or use a feature such as dependencies."""
 
 LATE_SAMPLE_BATCHES = 20
 """How many batches with a past deadline are sampled if there are too many to read."""
@@ -67,13 +78,15 @@ def count_tasks(
     is_quick: bool = False,
     can_sample_ended: bool = False,
     announce_reads: Callable[[int], object] = lambda _: None,
+    on_ended: Callable[[Task], object] = lambda _: None,
 ) -> Stats:
     """Count unfinished tasks, and the tasks that ended in the last day.
 
     `only` restricts the tasks, workers, limits and pauses to some queues. `is_quick` bounds the
     requests, for a view that refreshes constantly. `can_sample_ended` bounds only the requests for
     ended tasks, so that no unfinished task is overlooked. An exact count first calls
-    `announce_reads` with the number of ended batches that it will read.
+    `announce_reads` with the number of ended batches that it will read. `on_ended` is called with
+    each ended task that is read.
     """
     if isinstance(ledger.store, SqlStore):
         is_quick = can_sample_ended = False
@@ -90,6 +103,7 @@ def count_tasks(
     census.count_ended(
         listing.MAX_FIRST_PAGE_REQUESTS - len(limits) - census.late_sample_requests,
         announce_reads,
+        on_ended,
         can_sample=is_quick or can_sample_ended,
     )
     running = sum(backlog.running for backlog in unfinished.values())
@@ -196,8 +210,12 @@ class _TaskCounter:
 
     def count_unfinished(self) -> None:
         entries = (found.entry for found in self.ledger.entries())
-        first = list(islice(entries, MAX_EXACT_BATCHES + 1))
-        if len(first) <= MAX_EXACT_BATCHES:
+        bulk_reads = abilities_of(self.ledger.store).bulk_reads
+        most = MAX_EXACT_BATCHES_IN_BULK if bulk_reads else MAX_EXACT_BATCHES
+        first = list(islice(entries, most + 1))
+        if bulk_reads and len(first) <= most:
+            self._count_in_bulk(bulk_reads, first)
+        elif len(first) <= most:
             self._count_by_reading({entry.batch_id for entry in first})
         elif isinstance(self.ledger.store, SqlStore):
             self._count_by_reading(sql.count_unfinished(self.ledger.store, self.tally, self.now))
@@ -206,13 +224,40 @@ class _TaskCounter:
             self._estimate_from_index(self._sample_entries(every) if self.is_quick else every)
 
     def _count_by_reading(self, batch_ids: Collection[str]) -> None:
-        leases = {record.id: record.lease_expires_at for record in self.workers}
         read = partial(listing.read_batch, self.ledger)
         for batch in act_on_each(read, sorted(batch_ids), name="stats"):
-            if batch is not None and batch.unfinished:
-                backlog = Backlog(batch.task_type)
-                backlog.count_batch(batch, self.now, leases)
-                self.tally.add(backlog, batch.name, entry_of(batch).limit)
+            self._count_batch(batch)
+
+    def _count_batch(self, batch: Batch | None) -> None:
+        if batch is not None and batch.unfinished:
+            leases = {record.id: record.lease_expires_at for record in self.workers}
+            backlog = Backlog(batch.task_type)
+            backlog.count_batch(batch, self.now, leases)
+            self.tally.add(backlog, batch.name, entry_of(batch).limit)
+
+    def _count_in_bulk(self, bulk_reads: BulkReads, entries: list[Entry]) -> None:
+        """Count exactly, but don't download a backlog of new batches whose keys say enough."""
+        clear_keys = set()
+        if len(entries) > MAX_EXACT_BATCHES:
+            clear_keys = {entry.key for entry in entries if self._may_count_by_key(entry)}
+            clear_keys -= {each.key for each in bulk_reads.search(keys.READY, _MIXED_BATCHES)}
+        distinct = {entry.batch_id: entry for entry in entries}.values()
+        candidates = [
+            CandidateBatch(entry.batch_id, self.now, entry, needs_object=entry.key in clear_keys)
+            for entry in distinct
+        ]
+        batches = read_batches(self.ledger, bulk_reads, candidates)
+        for entry, (batch, _) in zip(distinct, batches, strict=True):
+            self._count_batch(batch)
+            if batch is None and entry.key in clear_keys:
+                backlog = Backlog(entry.task_type)
+                backlog.count(entry, self.now)
+                self.tally.add(backlog, entry.name, entry.limit)
+
+    def _may_count_by_key(self, entry: Entry) -> bool:
+        # Keys in older formats lack the exact due time, or the name of the Django function.
+        is_older = entry.micros is None or entry.name.startswith(DJANGO_PREFIX)
+        return entry.is_first and not is_older and not may_be_late(entry, self.now + NEAR_DEADLINE)
 
     def _sample_entries(self, entries: Iterator[Entry]) -> list[Entry]:
         """Return the oldest entries, plus the next ones to come due. Skip those in between."""
@@ -276,7 +321,12 @@ class _TaskCounter:
                 counts.unfinished.running += 1
 
     def count_ended(
-        self, requests: int, announce_reads: Callable[[int], object], *, can_sample: bool
+        self,
+        requests: int,
+        announce_reads: Callable[[int], object],
+        on_ended: Callable[[Task], object],
+        *,
+        can_sample: bool,
     ) -> None:
         store = self.ledger.store
         index = EndedIndex(self.ledger)
@@ -293,7 +343,7 @@ class _TaskCounter:
                 if len(found[status]) == most:
                     self.cut.append(status)
         key_count = sum(map(len, found.values()))
-        if not can_sample:
+        if not (can_sample or abilities_of(store).bulk_reads):
             announce_reads(key_count)
         reads = requests - (self.listed_keys + key_count) // PAGE
         # The rarest status first: what it does not need of its share is left for the others.
@@ -306,8 +356,11 @@ class _TaskCounter:
             if size < len(listed):
                 self.sampled.append(status)
             sample = (listed[step * len(listed) // size] for step in range(size))
-            tasks = index.tasks_of_each(sample)
-            for names, seen in Counter((task.task_type, task.name) for task in tasks).items():
+            counts: Counter[tuple[str, str]] = Counter()
+            for task in index.tasks_of_each(sample):
+                counts[task.task_type, task.name] += 1
+                on_ended(task)
+            for names, seen in counts.items():
                 self.tally.counts_of(*names).ended[status] += round(seen * len(listed) / size)
 
 

@@ -18,6 +18,7 @@ from attrs import evolve
 from buquet.client import hints
 from buquet.client.query import counting, listing
 from buquet.client.query.arguments import HandlerLookup
+from buquet.client.query.budget import needs_budget
 from buquet.client.query.changes import BatchChanges
 from buquet.client.query.estimate import estimate_list
 from buquet.client.query.read_ahead import read_each, reading_threads
@@ -33,7 +34,6 @@ from buquet.core.schedule import Schedule
 from buquet.errors import DamagedObject, InvalidOptions, TaskNotFound, shortened
 from buquet.ledger.ledger import Ledger
 from buquet.store import walk
-from buquet.store.base import SqlStore
 
 MAX_READS_FOR_TASK_NAMES = 20
 """How many batches a view may read to find the task names that older workers do not report."""
@@ -206,8 +206,8 @@ class Inspector:
         return listing.Search(self._ledger, wanted, most_requests, advance)
 
     def estimate_list(self, wanted: Selection) -> tuple[int, dict[str, int]]:
-        """Estimate the batches and requests of a whole list; none on SQLite, where it is free."""
-        if isinstance(self._ledger.store, SqlStore):
+        """Estimate the batches and requests of a whole list; none where reads are cheap."""
+        if not needs_budget(self._ledger.store):
             return 0, {}
         return estimate_list(self._ledger, wanted)
 
@@ -288,6 +288,7 @@ class Inspector:
         is_quick: bool = True,
         can_sample_ended: bool = False,
         announce_reads: Callable[[int], object] = lambda _: None,
+        on_ended: Callable[[Task], object] = lambda _: None,
     ) -> Stats:
         """Count the queue's tasks. `workers` are the worker records that the caller has read.
 
@@ -309,6 +310,7 @@ class Inspector:
             is_quick=is_quick,
             can_sample_ended=can_sample_ended,
             announce_reads=announce_reads,
+            on_ended=on_ended,
         )
         if only and not is_quick:
             only.require_known()

@@ -5,10 +5,13 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable, Iterator
 from datetime import datetime
+from functools import partial
 from itertools import islice
+from typing import cast
 
 from attrs import define, field
 
+from buquet.client.query.bulk import PrefetchedStore
 from buquet.client.query.candidates import MODIFIED_TIME_TOLERANCE
 from buquet.client.query.read_ahead import ReadAhead
 from buquet.core import keys
@@ -16,6 +19,7 @@ from buquet.core.keys import Entry
 from buquet.core.records import WorkerRecord
 from buquet.errors import DamagedObject, StoreAccessDenied, StoreRefused
 from buquet.store import Store, journal, walk
+from buquet.store.abilities import abilities_of
 from buquet.store.journal import Record
 
 logger = logging.getLogger(__name__)
@@ -80,7 +84,7 @@ class JournalReader:
         try:
             while listed := list(islice(records, self._ahead.size)):
                 recent = [record for record in listed if record.at >= self.earliest]
-                found = self._ahead.read(self._read, recent)
+                found = self._read(recent)
                 yield from zip((record.at for record in recent), found, strict=True)
                 if len(recent) < len(listed):
                     self.has_reached_earliest = True
@@ -88,8 +92,12 @@ class JournalReader:
         except READ_ERRORS as error:
             logger.warning("The journal can't be read, so lists walk all keys: %s", error)
 
-    def _read(self, record: Record) -> list[Entry]:
-        return entries_of(self._store, record)
+    def _read(self, records: list[Record]) -> list[list[Entry]]:
+        store = self._store
+        if bulk_reads := abilities_of(store).bulk_reads:
+            found = bulk_reads.read([record.key for record in records if not record.entry_in_key])
+            store = cast(Store, PrefetchedStore(store, dict(found)))
+        return self._ahead.read(partial(entries_of, store), records)
 
 
 def entries_of(store: Store, record: Record) -> list[Entry]:

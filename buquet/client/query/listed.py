@@ -14,7 +14,7 @@ from functools import cached_property
 from itertools import takewhile
 from operator import attrgetter
 
-from attrs import define, field
+from attrs import define, evolve, field
 
 from buquet.client.query.candidates import (
     MODIFIED_TIME_TOLERANCE,
@@ -211,6 +211,7 @@ class ListedCandidates:
         read_until = self._lister.store.latest()
         seen_ids: set[str] = set()
         requests = 0.0
+        entry_count = 0
         for read_until, entries in reader:
             for entry in entries:
                 seen_ids.add(entry.batch_id)
@@ -221,12 +222,15 @@ class ListedCandidates:
                     # of another type, as a unique key's batch otherwise could.
                     self._unwanted_ids.add(entry.batch_id)
             requests += 1 if len(entries) > 1 else 1 / PAGE  # a single entry is in its record's key
-            if not self._is_journal_useful(requests, len(seen_ids)):
+            entry_count += len(entries)
+            if not self._is_journal_useful(requests, len(seen_ids), entry_count):
                 break
         end = reader.earliest if reader.has_reached_earliest else read_until
         yield CandidateBatch(_JOURNAL_END, end)
 
-    def _is_journal_useful(self, requests: float, batch_count: int) -> bool:
+    def _is_journal_useful(self, requests: float, batch_count: int, entry_count: int) -> bool:
+        if self._lister.bulk_reads:
+            return not self._lister.is_search_cheaper(entry_count)
         if requests <= len(self._unwanted_ids) + FEW_READS:
             return True
         # A large bucket may take a request for each batch, so that its age makes no list slower.
@@ -267,7 +271,11 @@ class ListedCandidates:
                 yield self._likely_running(front)
             entries = (each.entry for each in lister.all_entries if each.entry)
             batch_ids = {entry.batch_id for entry in entries if may_be_started(entry, now)}
-            yield [each for each in lister.objects if each.batch_id in batch_ids]
+            if lister.bulk_reads and not lister.is_search_cheaper(len(batch_ids)):
+                started = (each for each in lister.all_entries if each.batch_id in batch_ids)
+                yield (evolve(each, needs_object=True) for each in started)
+            else:
+                yield [each for each in lister.objects if each.batch_id in batch_ids]
 
     def _likely_running(self, front: list[CandidateBatch]) -> Iterator[CandidateBatch]:
         """Yield the batches that probably have running tasks.

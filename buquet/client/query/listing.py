@@ -15,10 +15,17 @@ from typing import cast
 from attrs import evolve
 
 from buquet.client.query import sql
-from buquet.client.query.budget import BudgetExhausted, MeteredStore
+from buquet.client.query.budget import BudgetExhausted, MeteredStore, needs_budget
+from buquet.client.query.bulk import read_batches, with_inputs
 from buquet.client.query.candidates import MODIFIED_TIME_TOLERANCE, CandidateBatch, KeyLister
 from buquet.client.query.listed import ListedCandidates
-from buquet.client.query.read_ahead import ReadAhead, read_each, reading_threads
+from buquet.client.query.read_ahead import (
+    MAX_BULK_ROUND,
+    BulkReadAhead,
+    ReadAhead,
+    read_each,
+    reading_threads,
+)
 from buquet.client.query.selection import Selection
 from buquet.client.query.sort_buffer import SortBuffer
 from buquet.client.query.started import read_object
@@ -31,8 +38,10 @@ from buquet.core.timing import ended_at
 from buquet.errors import StoreAccessDenied
 from buquet.ledger.ledger import Ledger
 from buquet.ledger.reader import SINGLE_BATCH_ERRORS, Loaded
-from buquet.store import Store, walk
+from buquet.store import PAGE, Store, walk
+from buquet.store.abilities import abilities_of
 from buquet.store.base import SqlStore
+from buquet.store.bulk_reads import BulkReads
 
 logger = logging.getLogger("buquet.client.query.ended")  # users filter by this name
 
@@ -58,8 +67,8 @@ extra."""
 class Search:
     """Iterates over the selected tasks, last changed first.
 
-    Except on SQLite, it stops after `most_requests` requests. It calls `advance` with the number of
-    batches whenever it has read some.
+    If the store `needs_budget`, it stops after `most_requests` requests. It calls `advance` with
+    the number of batches whenever it has read some.
     """
 
     def __init__(
@@ -71,7 +80,8 @@ class Search:
     ) -> None:
         self._wanted = wanted
         self._unmetered = ledger
-        self._most = math.inf if isinstance(ledger.store, SqlStore) else most_requests
+        self._most = most_requests if needs_budget(ledger.store) else math.inf
+        self._bulk_reads = abilities_of(ledger.store).bulk_reads
         self._meter = MeteredStore(ledger.store, self._most)
         self._ledger = ledger if math.isinf(self._most) else Ledger(cast(Store, self._meter))
         self._ahead = self._new_read_ahead(advance)
@@ -119,6 +129,10 @@ class Search:
             return self._tasks_from_batches(wanted)
         since = minute_of(wanted.since) if wanted.since else 0
         until = minute_of(wanted.until) if wanted.until else None
+        if self._bulk_reads:
+            lister = KeyLister(store, wanted, self._meter)
+            groups = _ended_candidates(EndedIndex(self._ledger).walk(status, since, until), lister)
+            return self._tasks_in_bulk(self._bulk_reads, groups, wanted)
         return self._matching(
             EndedIndex(self._ledger).tasks(status, since, until, self._ahead), wanted
         )
@@ -133,9 +147,12 @@ class Search:
             tasks = self._read_in_order(sql.candidate_tasks(store, wanted))
             yield from self._matching(tasks, wanted)
             return
-        held = SortBuffer(MAX_SORTED_BATCHES)
         self._lister = KeyLister(store, wanted, self._meter)
         listed = ListedCandidates(self._unmetered, self._lister, self._new_read_ahead())
+        if self._bulk_reads:
+            yield from self._tasks_in_bulk(self._bulk_reads, listed, wanted)
+            return
+        held = SortBuffer(MAX_SORTED_BATCHES)
         precision = timedelta(seconds=1)
         try:
             for candidates in self._rounds(listed):
@@ -149,6 +166,36 @@ class Search:
         except BudgetExhausted:
             self._is_exhausted = True
         yield from held.release(after=None)
+
+    def _tasks_in_bulk(
+        self, bulk_reads: BulkReads, groups: Iterable[Iterable[CandidateBatch]], wanted: Selection
+    ) -> Iterator[Task]:
+        """Yield the matching tasks of candidates, last changed first."""
+        # Large inputs are checked after sorting, so that those of many batches are read together.
+        without_input = evolve(wanted, input=None, arguments=None)
+
+        def may_match(task: Task) -> bool:
+            return (without_input if "input" in task.apart else wanted).matches(task)
+
+        def in_order() -> Iterator[Task]:
+            held = SortBuffer(sql.MAX_SORTED_COPIES)
+            for candidates in self._rounds(groups):
+                batches = read_batches(self._ledger, bulk_reads, candidates)
+                for candidate in candidates:
+                    yield from held.release(after=candidate.modified)
+                    batch, size = next(batches)
+                    self._ahead.count(1)
+                    if batch and batch.tasks:
+                        held.add(
+                            filter(may_match, batch.tasks),
+                            is_counted=_looks_copied(batch, candidate),
+                            bytes_per_task=size // len(batch.tasks),
+                        )
+            yield from held.release(after=None)
+
+        if wanted == without_input:
+            return in_order()
+        return self._matching(with_inputs(self._ledger.store, bulk_reads, in_order()), wanted)
 
     def _read(self, candidate: CandidateBatch) -> Batch | None:
         if candidate.batch:
@@ -193,6 +240,8 @@ class Search:
                 yield candidates
 
     def _new_read_ahead(self, advance: Callable[[int], object] = lambda _: None) -> ReadAhead:
+        if self._bulk_reads:
+            return BulkReadAhead(1, lambda: math.inf, advance)
         threads = reading_threads(self._unmetered.store)
         return ReadAhead(threads, lambda: self._most - self._meter.spent, advance)
 
@@ -204,6 +253,26 @@ class Search:
                     yield task
             except SINGLE_BATCH_ERRORS as error:  # a filter on the input may have to read it
                 self._ledger.log_skipped(task.batch_id, error)
+
+
+def _ended_candidates(
+    listed: Iterable[tuple[EndedKey, datetime]], lister: KeyLister
+) -> Iterator[Iterable[CandidateBatch]]:
+    """Yield the batches of the newest `ended` keys, and search for the rest if there are many."""
+    unread: list[CandidateBatch] = []
+    for count, (key, _) in enumerate(listed):
+        # A key's write time is only that of its first task.
+        minute_end = keys.time_of_epoch_minute(key.minute + 1)
+        if lister.is_search_cheaper(count):
+            # The keys of one minute are in no order, so leave this whole minute to the search.
+            yield [each for each in unread if each.modified > minute_end]
+            yield lister.objects
+            return
+        unread.append(CandidateBatch(key.batch_id, minute_end))
+        if len(unread) == PAGE:
+            yield unread
+            unread = []
+    yield unread
 
 
 def _looks_copied(batch: Batch, candidate: CandidateBatch) -> bool:
@@ -227,6 +296,11 @@ def read_batch(ledger: Ledger, batch_id: str, entry: Entry | None = None) -> Bat
     except SINGLE_BATCH_ERRORS as error:
         ledger.log_skipped(batch_id, error)
         return None
+
+
+def _tasks_under(key: EndedKey, tasks: Iterable[Task]) -> list[Task]:
+    with_status = (task for task in tasks if task.status is key.status)
+    return [task for task in with_status if minute_of(ended_at(task)) == key.minute]
 
 
 class EndedIndex:
@@ -262,6 +336,8 @@ class EndedIndex:
 
     def tasks_of_each(self, listed: Iterable[tuple[EndedKey, datetime]]) -> Iterator[Task]:
         """Iterate over the tasks that some keys refer to, reading their batches in parallel."""
+        if bulk_reads := abilities_of(self._ledger.store).bulk_reads:
+            return self._tasks_in_bulk(bulk_reads, iter(listed))
         # The keys of one batch take turns, so that all but the first find it in the cache.
         found = read_each(
             self._ledger.store,
@@ -270,6 +346,16 @@ class EndedIndex:
             key=lambda each: each[0].batch_id,
         )
         return chain.from_iterable(found)
+
+    def _tasks_in_bulk(
+        self, bulk_reads: BulkReads, listed: Iterator[tuple[EndedKey, datetime]]
+    ) -> Iterator[Task]:
+        while page := list(islice(listed, MAX_BULK_ROUND)):
+            candidates = [CandidateBatch(key.batch_id, at, needs_object=True) for key, at in page]
+            batches = read_batches(self._ledger, bulk_reads, candidates)
+            for (key, modified), (batch, _) in zip(page, batches, strict=True):
+                found = _tasks_under(key, batch.tasks if batch else ())
+                yield from found or self.tasks_of(key, modified)  # which deletes a stale key
 
     def walk(
         self, status: TaskStatus, since: int, until: int | None = None
@@ -294,11 +380,7 @@ class EndedIndex:
         except SINGLE_BATCH_ERRORS as error:
             self._ledger.log_skipped(key.batch_id, error)
             return []
-        found = [
-            task
-            for task in tasks
-            if task.status is key.status and minute_of(ended_at(task)) == key.minute
-        ]
+        found = _tasks_under(key, tasks)
         if not found and read_at - modified > ABANDONED_ENTRY_AGE:
             try:
                 self._ledger.store.delete([key.key])

@@ -21,6 +21,9 @@ abandoned has wasted at most an eighth of its reads."""
 MAX_READS_PER_THREAD = 8
 """Limits a round, since all its batches are in memory together."""
 
+MAX_BULK_ROUND = 2000
+"""Limits a round that is read in bulk. Only one response is in memory at a time."""
+
 REQUESTS_PER_READ = 4
 """What a round allows for each batch. Rounds shrink to one batch as a budget of requests runs out,
 so that no race between threads decides where a list ends."""
@@ -65,6 +68,19 @@ class ReadAhead:
     ) -> list[R]:
         """Run a round, and return its results in order. Items with the same `key` take turns."""
         found = list(act_on_each(read, items, name="list", threads=self._threads, key=key))
-        self._done += len(items)
-        self._advance(len(items))
+        self.count(len(items))
         return found
+
+    def count(self, batches: int) -> None:
+        """Note that some batches have been read."""
+        self._done += batches
+        self._advance(batches)
+
+
+class BulkReadAhead(ReadAhead):
+    """Sizes rounds that take one request each, and so should grow quickly."""
+
+    @property
+    def size(self) -> int:
+        """How many batches the next round should read."""
+        return min(1 + 3 * self._done, MAX_BULK_ROUND)

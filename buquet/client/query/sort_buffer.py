@@ -16,6 +16,9 @@ from buquet.core.model import Task
 MAX_HELD_TASKS = 50_000
 """The most tasks that a list holds back, which bounds its memory."""
 
+MAX_HELD_BYTES = 16 * 2**20
+"""The same limit for the stored size of those tasks, where that is known."""
+
 
 @define(eq=False)
 class SortBuffer:
@@ -27,14 +30,18 @@ class SortBuffer:
     _numbers: Iterator[int] = field(factory=count, init=False)
     _counted_batches: set[int] = field(factory=set, init=False)
     _held_tasks: int = field(default=0, init=False)
+    _held_bytes: int = field(default=0, init=False)
+    _bytes_by_batch: dict[int, int] = field(factory=dict, init=False)
 
-    def add(self, tasks: Iterable[Task], *, is_counted: bool) -> None:
+    def add(self, tasks: Iterable[Task], *, is_counted: bool, bytes_per_task: int = 0) -> None:
         """Hold the matching tasks of one batch, which may count toward the limit on batches."""
         if found := sorted(tasks, key=attrgetter("updated_at")):
             number = next(self._numbers)
             if is_counted:
                 self._counted_batches.add(number)
             self._held_tasks += len(found)
+            self._bytes_by_batch[number] = bytes_per_task * len(found)
+            self._held_bytes += self._bytes_by_batch[number]
             self._push(number, found)
 
     def release(self, after: datetime | None) -> Iterator[Task]:
@@ -54,11 +61,13 @@ class SortBuffer:
                 self._push(number, tasks)
             else:
                 self._counted_batches.discard(number)
+                self._held_bytes -= self._bytes_by_batch.pop(number)
             yield newest
 
     def _has_room(self) -> bool:
         has_few_batches = len(self._counted_batches) <= self._most_counted_batches
-        return has_few_batches and self._held_tasks <= MAX_HELD_TASKS
+        is_small = self._held_tasks <= MAX_HELD_TASKS and self._held_bytes <= MAX_HELD_BYTES
+        return has_few_batches and is_small
 
     def _push(self, number: int, tasks: list[Task]) -> None:
         heappush(self._batches, (EPOCH - tasks[-1].updated_at, number, tasks))

@@ -11,11 +11,10 @@ from __future__ import annotations
 
 import heapq
 import json
-import re
 from collections import defaultdict
 from collections.abc import Container, Iterator
 from datetime import UTC, datetime, timedelta
-from itertools import count, islice, takewhile
+from itertools import count, takewhile
 from operator import itemgetter, methodcaller
 from typing import NamedTuple
 
@@ -29,6 +28,7 @@ from buquet.client.query.candidates import (
 )
 from buquet.client.query.selection import Selection
 from buquet.client.query.stats import Tally, may_be_late
+from buquet.client.query.words import header_spellings, required_words
 from buquet.clock import EPOCH
 from buquet.core import codec, keys
 from buquet.core.backlog import NEAR_DEADLINE, Backlog
@@ -245,17 +245,11 @@ def _filter_conditions(wanted: Selection) -> Iterator[str]:
             f" OR EXISTS (SELECT 1 FROM {_EACH_TASK} WHERE type = 'object'"
             f" AND json_extract(value, '$.updated_at') < '{rfc3339(wanted.until)}'))"
         )
-    if wanted.waiting:
-        yield _body_contains("cursor")
-    if wanted.retrying:
-        yield _body_contains("retry_count")
-    for text in ((wanted.task_type or "").partition("[")[0], wanted.worker, wanted.error):
-        yield from map(_body_contains, _search_words(text or ""))
-    if wanted.headers:
-        yield from map(_body_contains_string, islice(wanted.headers.values(), 3))
-    for word in _search_words(_text_in_input(wanted)):
-        if word.lower() not in "null":  # an input that is null is left out
-            yield f"({_body_contains(word)} OR {_body_contains('apart')})"
+    for words in required_words(wanted):
+        yield f"({' OR '.join(map(_body_contains, words))})"
+    for spellings in header_spellings(wanted):
+        searches = " OR ".join(f"instr(body, x'{spelling.hex()}')" for spelling in spellings)
+        yield f"({searches})"
 
 
 def _modified_since(changed_at: datetime) -> str:
@@ -263,37 +257,8 @@ def _modified_since(changed_at: datetime) -> str:
     return f"modified >= {(changed_at - MODIFIED_TIME_TOLERANCE - EPOCH) // timedelta.resolution}"
 
 
-def _text_in_input(wanted: Selection) -> str:
-    """Return a text whose words occur in the stored input of every match."""
-    if wanted.arguments is None:
-        text = wanted.input or ""
-        return "" if "\\" in text else text
-    # Django's positional arguments have no names, and a large number may equal one such as 1e16.
-    return " ".join(
-        str(value)
-        for value in wanted.arguments.values.values()
-        if isinstance(value, str) or (isinstance(value, int) and abs(value) < 10**15)
-    )
-
-
-def _search_words(text: str) -> list[str]:
-    """Return up to three of the longest ASCII words in `text`, for a `LIKE` search.
-
-    Such words need no escaping, in SQL or in JSON.
-    """
-    return sorted(re.findall(r"[A-Za-z0-9_]{3,100}", text), key=len, reverse=True)[:3]
-
-
 def _body_contains(word: str) -> str:
     return f"{_BODY} LIKE '%{word}%'"
-
-
-def _body_contains_string(text: str) -> str:
-    """Return a condition for a whole JSON string, whether or not its writer escaped non-ASCII."""
-    spellings = dict.fromkeys((json.dumps(text, ensure_ascii=False), json.dumps(text)))
-    digits = [spelling.encode(errors="surrogatepass").hex() for spelling in spellings]
-    searches = " OR ".join(f"instr(body, x'{hex_text}')" for hex_text in digits)
-    return f"({searches})"
 
 
 def _unfinished_batches_condition(store: SqlStore) -> str:

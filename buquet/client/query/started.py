@@ -12,8 +12,10 @@ from functools import partial
 from itertools import chain, islice, zip_longest
 from operator import attrgetter
 
+from buquet.client.query.bulk import read_batches
 from buquet.client.query.candidates import CandidateBatch, newest_first
 from buquet.client.query.read_ahead import read_each
+from buquet.clock import EPOCH
 from buquet.core import keys
 from buquet.core.index import PARK_AHEAD_BY
 from buquet.core.keys import Entry
@@ -21,6 +23,7 @@ from buquet.core.model import Batch
 from buquet.core.records import WorkerRecord
 from buquet.ledger.ledger import Ledger
 from buquet.ledger.reader import SINGLE_BATCH_ERRORS
+from buquet.store.abilities import abilities_of
 
 MAX_PROBED_BATCHES = 48
 """How many unfinished batches a list reads to learn when they last changed. With the hundred reads
@@ -62,6 +65,14 @@ def likely_started(entries: Iterable[Entry], running: Collection[str], now: date
 
 def probe(ledger: Ledger, batch_ids: Collection[str]) -> list[CandidateBatch]:
     """Read batches, and return those that have an object, by their last change."""
+    if bulk_reads := abilities_of(ledger.store).bulk_reads:
+        candidates = [CandidateBatch(each, EPOCH, needs_object=True) for each in sorted(batch_ids)]
+        # Reading a batch again is cheap, and keeping all of them could take too much memory.
+        return newest_first(
+            CandidateBatch(batch.id, max(task.updated_at for task in batch.tasks))
+            for batch, _ in read_batches(ledger, bulk_reads, candidates)
+            if batch and batch.tasks
+        )
     batches = read_each(ledger.store, partial(read_object, ledger), sorted(batch_ids))
     return newest_first(
         CandidateBatch(batch.id, max(task.updated_at for task in batch.tasks), batch=batch)

@@ -5,7 +5,7 @@ from contextlib import closing
 import pytest
 
 from buquet.store.abilities import abilities_of
-from buquet.store.bulk_reads import MAX_BYTES_PER_READ
+from buquet.store.bulk_reads import MAX_BYTES_PER_READ, ObjectFilter
 from buquet.store.postgres import PostgresStore
 from buquet.store.postgres.arrays import bytea_array, text_array
 
@@ -65,3 +65,22 @@ def test_get_many_calls_the_get_of_a_subclass(url):
         store.put("app/a", b"1")
 
         assert store.get_many(["a"])["a"].body == b"1"
+
+
+@pytest.mark.parametrize(
+    ("limit", "value"), [("MAX_ROWS_PER_SEARCH", 4), ("MAX_BYTES_PER_SEARCH", 20)]
+)
+def test_search_skips_objects_and_continues_at_its_limit(
+    store, requests, monkeypatch, limit, value
+):
+    monkeypatch.setattr(f"buquet.store.postgres.bulk_reads.{limit}", value)
+    for number in range(10):
+        store.put(f"a/{number}", b"\0Yes\xff" if number % 4 == 0 else b"other")
+    store.put("a0", b"yes")
+    requests.clear()
+
+    found = abilities_of(store).bulk_reads.search("a/", ObjectFilter(words=[[b"%", b"YES"]]))
+
+    # The rows at which a statement stops are returned too.
+    assert [each.key for each in found] == ["a/0", "a/3", "a/4", "a/7", "a/8"]
+    assert requests == ["list"] * 3

@@ -1,0 +1,77 @@
+"""Reads batches and large inputs from a store that has `BulkReads`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from itertools import chain, islice
+from typing import cast
+
+from buquet.client.query.candidates import CandidateBatch
+from buquet.core import keys
+from buquet.core.model import Batch, Task, changed
+from buquet.errors import DamagedObject
+from buquet.ledger.ledger import Ledger
+from buquet.ledger.payloads import Payloads
+from buquet.ledger.reader import SINGLE_BATCH_ERRORS
+from buquet.store.base import Store, Stored, StoreProxy
+from buquet.store.bulk_reads import BulkReads
+
+TASKS_PER_INPUT_READ = 500
+"""How far a list looks ahead for large inputs that it can read together."""
+
+
+class PrefetchedStore(StoreProxy):
+    """Answers `get` from the result of a bulk read."""
+
+    def __init__(self, store: Store, found: Mapping[str, Stored | None]) -> None:
+        super().__init__(store)
+        self.get = found.get
+
+
+def read_batches(
+    ledger: Ledger, bulk_reads: BulkReads, candidates: Sequence[CandidateBatch]
+) -> Iterator[tuple[Batch | None, int]]:
+    """Yield each candidate's batch and stored size. A missing or damaged batch is None."""
+    key_groups = [_keys_to_read(candidate) for candidate in candidates]
+    objects = bulk_reads.read(list(chain.from_iterable(key_groups)))
+    for candidate, group in zip(candidates, key_groups, strict=True):
+        found = [(key, stored) for key, stored in islice(objects, len(group)) if stored]
+        batch = None
+        size = 0
+        try:
+            if found:
+                key, stored = found[-1]
+                batch = ledger.decode(stored, key, candidate.batch_id)
+                size = len(stored.body)
+            elif not candidate.needs_object:  # its first entry may be elsewhere
+                batch = ledger.batch(candidate.batch_id)
+        except SINGLE_BATCH_ERRORS as error:
+            ledger.log_skipped(candidate.batch_id, error)
+        yield batch, size
+
+
+def _keys_to_read(candidate: CandidateBatch) -> list[str]:
+    object_key = keys.batch_key(candidate.batch_id)
+    if candidate.entry and candidate.entry.is_first and not candidate.needs_object:
+        # In the other order, a commit between two requests could hide the batch from both.
+        return [candidate.entry.key, object_key]
+    return [object_key]
+
+
+def with_inputs(store: Store, bulk_reads: BulkReads, tasks: Iterator[Task]) -> Iterator[Task]:
+    """Yield tasks with their large inputs loaded. A damaged input still raises when it's used."""
+    for first in tasks:
+        group = [first]
+        if "input" in first.apart:
+            group += islice(tasks, TASKS_PER_INPUT_READ)
+        large = (task for task in group if "input" in task.apart)
+        input_keys = [keys.payload_key(task.id, "input", task.apart["input"]) for task in large]
+        objects = bulk_reads.read(input_keys)
+        for task in group:
+            loaded = task
+            if "input" in task.apart:
+                payloads = Payloads(cast(Store, PrefetchedStore(store, dict([next(objects)]))))
+                with suppress(DamagedObject):
+                    loaded = changed(task, input=payloads.read(task, "input"))
+            yield loaded
