@@ -12,8 +12,8 @@ from buquet.dashboard.markup import Markup, tag
 CHARTED_STATUSES = ("completed", "failed", "expired")
 
 INCOMPLETE_DATA_NOTICE = (
-    "Covers only the heartbeats of live workers and of those that this dashboard has seen. "
-    "Tasks finished by other stopped workers, sweeps or commands are missing."
+    "Covers only the heartbeats of live workers and of those that this dashboard has seen, "
+    "plus the failed and expired tasks that it has read. Other tasks are missing."
 )
 
 CHART_HEIGHT = 100

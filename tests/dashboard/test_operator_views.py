@@ -16,6 +16,7 @@ from buquet.dashboard import Dashboard, Viewer
 from buquet.dashboard.widgets import short_id
 from buquet.testing import FakeClock, FaultyStore
 from tests.dashboard.browser import Browser
+from tests.support.helpers import raising, work
 from tests.support.workers import write_heartbeat
 
 HOUR = timedelta(hours=1)
@@ -183,6 +184,22 @@ def test_the_overview_says_what_its_chart_and_a_pause_cover(browser: Browser, qu
 
     assert "Covers only the heartbeats of live workers" in text
     assert "Workers of 0.3 and earlier ignore the pause" in text
+
+
+@pytest.mark.parametrize("reported", [0, 3])
+def test_chart_counts_stored_failures_once_even_without_their_worker(
+    browser, queue, clock, reported
+):
+    queue.submit_many([("mail", number) for number in range(3)], max_retries=0)
+    queue.submit("mail", ttl=1)
+    clock.advance(5)
+    worker = Worker(queue)
+    worker.task("mail")(raising(ValueError()))
+    work(worker)
+    queue.store.delete([each.key for each in queue.store.list("workers/")])
+    write_heartbeat(queue, ended=(Ended(minute_of(queue.now()), completed=1, failed=reported),))
+
+    assert "1 completed 3 failed 1 expired" in browser.open("/queue").text
 
 
 def test_a_filter_says_that_it_does_not_know_a_queue(browser: Browser, queue: Queue) -> None:
