@@ -3,6 +3,7 @@
 Every task whose submit was acknowledged must end, and end once: its history has one final change.
 
     python scripts/soak.py --seconds 60 --store seaweedfs
+    python scripts/soak.py --store postgres --restricted-role --with-last-release
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from attrs import define, field, frozen
+from attrs import define, evolve, field, frozen
 
 REPO = Path(__file__).resolve().parents[1]
 sys.path.insert(0, str(REPO))
@@ -37,7 +38,10 @@ from buquet import (  # noqa: E402 -- of this very tree, and not another that is
     connect,
 )
 from buquet.process.exits import FAILED  # noqa: E402
-from tests.support.postgres import postgres_programs, postgres_server  # noqa: E402
+from scripts.postgres_stats import count_deadlocks  # noqa: E402
+from tests.released import RELEASES  # noqa: E402
+from tests.released.code import unpack  # noqa: E402
+from tests.support.postgres import Postgres, postgres_programs, postgres_server  # noqa: E402
 from tests.support.s3_servers import ACCESS_KEY, REGION, SECRET_KEY, missing, run_seaweedfs  # noqa: E402
 
 ENDINGS = [*16 * ["complete"], "retry", "reschedule", "fail"]
@@ -58,6 +62,8 @@ class Settings:
     producers: int = 2
     patience: float = 120.0
     """How long the workers get to end what is left, once nobody disturbs them."""
+    packages: tuple[Path, ...] = (REPO,)
+    """The folders from which workers import buquet. Each gets an equal share of the workers."""
 
 
 # --- those who submit
@@ -117,6 +123,7 @@ class Herd:
     exit_codes: Counter[int] = field(factory=Counter)
     """How many have left with each."""
     _processes: list[subprocess.Popen[bytes]] = field(factory=list)
+    _packages: dict[subprocess.Popen[bytes], Path] = field(factory=dict)
     _held: dict[subprocess.Popen[bytes], int] = field(factory=dict)
     _stops: Counter[subprocess.Popen[bytes]] = field(factory=Counter)
     _hurried: set[subprocess.Popen[bytes]] = field(factory=set)
@@ -129,7 +136,11 @@ class Herd:
         )
         self._processes = [each for each in self._processes if each.returncode is None]
         while len(self._processes) < self.settings.workers:
-            self._processes.append(self._start())
+            in_use = [self._packages[each] for each in self._processes]
+            package = min(self.settings.packages, key=in_use.count)
+            process = self._start(package)
+            self._processes.append(process)
+            self._packages[process] = package
 
     def disturb(self) -> None:
         """Do something to one of them, and let those go that were held long enough."""
@@ -180,12 +191,12 @@ class Herd:
             del self._held[process]
             process.send_signal(signal.SIGCONT)
 
-    def _start(self) -> subprocess.Popen[bytes]:
+    def _start(self, package: Path) -> subprocess.Popen[bytes]:
         options = [f"--lease={self.settings.lease:f}", "--grace=1"]
         with self.log.open("ab") as log:
             return subprocess.Popen(
                 [sys.executable, "-m", "buquet", "worker", "scripts.soak_app:worker", *options],
-                cwd=REPO,
+                cwd=package,  # which comes first on the path
                 env=self.environment,
                 stdin=subprocess.DEVNULL,
                 stdout=log,
@@ -208,14 +219,18 @@ class Report:
     twice: tuple[str, ...]
     exit_codes: Counter[int]
     forced_exits: int
+    deadlocks: int | None = None
+    """None if the store doesn't count them."""
 
     @property
     def is_good(self) -> bool:
-        """Whether nothing was lost, nothing ended twice, and all workers left in order."""
+        """Whether nothing was lost, ended twice or deadlocked, and all workers left in order."""
         # One that has only just been started is not ready to take the signal yet.
         in_order = {0, -signal.SIGTERM, -signal.SIGKILL}
         unforced_exit_codes = self.exit_codes - Counter({FAILED: self.forced_exits})
-        return not (self.lost or self.twice or unforced_exit_codes.keys() - in_order)
+        return not (
+            self.lost or self.twice or self.deadlocks or unforced_exit_codes.keys() - in_order
+        )
 
     def rows(self) -> Iterator[tuple[str, str]]:
         """Return the rows of a table."""
@@ -230,6 +245,8 @@ class Report:
         for code, number in sorted(self.exit_codes.items()):
             yield f"exit code {code}", f"{number:,}"
         yield "forced exits", f"{self.forced_exits:,}"
+        if self.deadlocks is not None:
+            yield "deadlocks", f"{self.deadlocks:,}"
 
 
 def soak(settings: Settings, environment: dict[str, str], log: Path) -> Report:
@@ -319,15 +336,34 @@ def count_ends(task: Task | None) -> int:
 # --- the store
 
 
+def soak_postgres(settings: Settings, log: Path, *, is_restricted: bool) -> Report:
+    """Run it all on a new server, and count its deadlocks, which retries would otherwise hide."""
+    with postgres_server(fsync=True) as server:
+        url = create_restricted_role(server) if is_restricted else server.url()
+        found = soak(settings, dict(os.environ) | {"BUQUET_URL": url}, log)
+        return evolve(found, deadlocks=count_deadlocks(server))
+
+
+def create_restricted_role(server: Postgres) -> str:
+    """Create the table, and a role that may only read and write its rows. Return the role's URL."""
+    with connect(server.url()) as queue:
+        queue.store.put("first", b"")
+        queue.store.delete(["first"])
+    server.run(
+        server.url(),
+        """CREATE ROLE soak LOGIN PASSWORD 'soak';
+        REVOKE CREATE ON SCHEMA public FROM PUBLIC;
+        REVOKE TEMPORARY ON DATABASE postgres FROM PUBLIC;
+        GRANT SELECT, INSERT, UPDATE, DELETE ON buquet TO soak""",
+    )
+    return server.url(login="soak:soak")
+
+
 @contextmanager
 def store(name: str, folder: Path) -> Iterator[dict[str, str]]:
-    """Give the environment of a program that is to find an empty store."""
+    """Give the environment of a program that is to find an empty file or bucket."""
     if name == "sqlite":
         yield dict(os.environ) | {"BUQUET_URL": f"sqlite:///{folder / 'queue.db'}"}
-        return
-    if name == "postgres":
-        with postgres_server(fsync=True) as database:
-            yield dict(os.environ) | {"BUQUET_URL": database.url()}
         return
     keys = {"AWS_ACCESS_KEY_ID": ACCESS_KEY, "AWS_SECRET_ACCESS_KEY": SECRET_KEY}
     os.environ.update(keys, AWS_REGION=REGION, AWS_EC2_METADATA_DISABLED="true")
@@ -346,7 +382,16 @@ def arguments() -> argparse.Namespace:
     parser.add_argument(
         "--log", type=Path, help="where the workers log; else shown only on failure"
     )
-    return parser.parse_args()
+    parser.add_argument(
+        "--restricted-role", action="store_true", help="use a role that can't alter the table"
+    )
+    parser.add_argument(
+        "--with-last-release", action="store_true", help="run half of the workers on that release"
+    )
+    given = parser.parse_args()
+    if given.restricted_role and given.store != "postgres":
+        parser.error("--restricted-role needs --store postgres.")
+    return given
 
 
 def main() -> int:
@@ -363,9 +408,16 @@ def main() -> int:
     )
     with tempfile.TemporaryDirectory(prefix="buquet-soak-") as name:
         folder = Path(name)
-        with store(settings.store, folder) as environment:
-            log = given.log or folder / "workers.log"
-            found = soak(settings, environment, log)
+        log = given.log or folder / "workers.log"
+        if given.with_last_release:
+            release = unpack(RELEASES[-1], folder / "release")
+            (release / "scripts").symlink_to(REPO / "scripts")
+            settings = evolve(settings, packages=(REPO, release))
+        if settings.store == "postgres":
+            found = soak_postgres(settings, log, is_restricted=given.restricted_role)
+        else:
+            with store(settings.store, folder) as environment:
+                found = soak(settings, environment, log)
         if not found.is_good:  # the next run may well pass, and this log is about to be deleted
             print(log.read_text(errors="replace"), file=sys.stderr)
     print(f"{settings.seconds:g} s on {settings.store}, seed {settings.seed}")
