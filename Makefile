@@ -110,6 +110,7 @@ simulate: $(READY) ## Run SEEDS=2000 simulated fleets; no promise may break
 	$(BIN)/python -m tests.simulation --seeds $(SEEDS) --keep tests/simulation/kept --journal
 	$(BIN)/python -m tests.simulation --seeds $(SEEDS) --keep tests/simulation/kept --tenants
 	$(BIN)/python -m tests.simulation --seeds $(SEEDS) --keep tests/simulation/kept --recovery
+	$(BIN)/python -m tests.simulation --seeds $(SEEDS) --keep tests/simulation/kept --groups
 
 .PHONY: seeds
 seeds: $(READY) ## Renew the seeds that find the planted faults
@@ -120,6 +121,7 @@ soak: $(READY) ## Kill workers at random for a minute on each store; no task may
 	$(BIN)/python scripts/soak.py --seconds 60 --store sqlite
 	$(BIN)/python scripts/soak.py --seconds 60 --store seaweedfs
 	$(BIN)/python scripts/soak.py --seconds 60 --store postgres
+	$(BIN)/python scripts/soak.py --seconds 60 --store postgres --restricted-role --with-last-release
 
 .PHONY: test-bucket
 test-bucket: $(READY) ## Test your own bucket, under a fresh prefix; URL=s3://bucket/prefix

@@ -90,6 +90,7 @@ def _parser() -> argparse.ArgumentParser:
         ("journal", "plans in which the journal's requests are slow, fail or are denied"),
         ("tenants", "plans whose workers take turns among tenants"),
         ("recovery", "plans with overdue backlogs, and workers that die and are replaced"),
+        ("groups", "plans on a store like PostgreSQL, whose groups and notifications go wrong"),
     ):
         parser.add_argument(
             f"--{family}", action="store_const", dest="family", const=family, help=text

@@ -77,6 +77,7 @@ class Part:
     has_ended: bool = False
     is_at_work: bool = False
     """Whether it is a worker whose run has begun, and has not ended."""
+    _started_claims: set[tuple[str, str]] = field(factory=set)
 
     def __attrs_post_init__(self) -> None:
         chance = random.Random(f"{self.store.seed}/{self.plan.name}")
@@ -406,6 +407,9 @@ class Part:
             self.pauses.check_start(self.plan.name, task, self.progress.control_delay())
         if input != self.server.claimed_inputs[task.id, task.lease_id]:
             report(f"G8: the input of {task.id} came otherwise")
+        if (task.id, task.lease_id) in self._started_claims:
+            report(f"G3: {task.id} was started twice on one claim")
+        self._started_claims.add((task.id, task.lease_id))
         script = input["script"]
         ending, seconds = script[min(task.version // 3, len(script) - 1)]
         if task.version >= 3 * len(script):

@@ -46,6 +46,7 @@ CONSTANTS = {
     "cancel notes": ["core.records.MAX_CANCEL_NOTES"],
     "late at once": ["worker.scheduler.finding.deadlines.MAX_LATE_BATCHES"],
     "ordinary weight": ["core.overdue.MAX_ORDINARY_WEIGHT"],
+    "group size": ["store.groups.MAX_GROUP_CHANGES"],
 }
 """Where each is defined or imported. Plans use only the names, so they survive a move."""
 

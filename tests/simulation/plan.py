@@ -197,6 +197,8 @@ class Plan:
     """Other values for constants of buquet, so that a few tasks reach the paths of many."""
     store: str = ""
     """`s3` or `sqlite`. By default S3, whose commits are shared with every other seed."""
+    has_transactions: bool = False
+    """Whether a store as far away as S3 has PostgreSQL's groups and notifications."""
     checks_progress: bool = False
     checks_recovery: bool = False
     """Whether nothing but late heartbeats can keep its workers from recovering a task."""

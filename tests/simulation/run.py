@@ -29,6 +29,7 @@ from tests.simulation import (
     doorbell_plans,
     feature_plans,
     forgetting,
+    group_plans,
     journaling,
     progress_plans,
     prompt_plans,
@@ -59,6 +60,7 @@ from tests.simulation.engine import (
 from tests.simulation.limit_rules import LimitRules
 from tests.simulation.lock_files import SimLockFile
 from tests.simulation.network import LocalStore, SimStore
+from tests.simulation.notifications import Channel
 from tests.simulation.outage_rules import OutageRules
 from tests.simulation.pause_rules import PauseRules
 from tests.simulation.plan import A_DAY, CLOSER, Actor, Plan, make
@@ -75,6 +77,7 @@ FAMILIES = {
     "journal": journaling.make,
     "tenants": tenants.make,
     "recovery": recovery.make,
+    "groups": group_plans.make,
 }
 
 THREADED = (
@@ -213,6 +216,7 @@ class _World:
     dependencies: DependencyRules = field(init=False)
     progress: ProgressRules = field(init=False)
     pauses: PauseRules = field(init=False)
+    channel: Channel = field(init=False)
     parts: list[Part] = field(factory=list)
     machines: dict[str, dict] = field(factory=dict)
     trace: list[str] = field(factory=list)
@@ -235,6 +239,12 @@ class _World:
         if self.plan.store != "sqlite":
             self.server.rules.append(journaling.JournalRules(self.server))
         self.progress = ProgressRules(self.server, self.plan)
+        self.channel = Channel(self.engine, latency=0.01)
+        self.channel.deliveries = self._deliveries
+
+    def _deliveries(self, process: Process, announced: list[str]) -> list:
+        store = next(part.store for part in self.parts if part.process is process)
+        return store.deliveries(announced)
 
     @contextmanager
     def varied(self) -> Iterator[None]:
@@ -316,9 +326,7 @@ class _World:
         fates = {
             (fate.among, fate.call): fate for fate in self.plan.fates if fate.process == actor.name
         }
-        kind = LocalStore if self.plan.store == "sqlite" else SimStore
-        shares_commits = kind is LocalStore if self.plan.store else self.plan.seed % 2 == 1
-        store = kind(process, self.server, self.plan.seed, fates, self._note, shares_commits)
+        store = self._store(process, fates)
         store.denied = actor.denied
         store.has_slow_journal = self.plan.has_slow_journal
         part = Part(
@@ -333,6 +341,18 @@ class _World:
         )
         self.parts.append(part)
         return part
+
+    def _store(self, process: Process, fates: dict) -> SimStore:
+        arguments = (process, self.server, self.plan.seed, fates, self._note)
+        if self.plan.has_transactions:
+            from tests.simulation.database import DatabaseStore  # which earlier releases can't load
+
+            store = DatabaseStore(*arguments)
+            store.connect(self.channel)
+            return store
+        kind = LocalStore if self.plan.store == "sqlite" else SimStore
+        shares_commits = kind is LocalStore if self.plan.store else self.plan.seed % 2 == 1
+        return kind(*arguments, shares_commits)
 
     def _note(self, process: Process, op: str, key: str, fate: str) -> None:
         self._tell(process.name, op, f"{key}  {fate}")

@@ -31,6 +31,7 @@ SEARCHED = {
     "journal": 2000,
     "tenants": 2000,
     "recovery": 2000,
+    "groups": 2000,
 }
 """How many seeds of each family are tried before a fault counts as not found. Any change to the
 engine may repeat the search, so a rarer fault needs a plan aimed at it, or a direct test."""

@@ -100,6 +100,18 @@ def test_overdue_backlogs_are_marked_and_only_dead_workers_lose_tasks(seeds: ran
     assert seen.keys() >= {"catch-up locks", "early recoveries"}
 
 
+@pytest.mark.parametrize("seeds", quarter_in_ci(range(80)), ids=str)
+def test_faulty_groups_and_notifications_lose_and_repeat_no_task(seeds: range) -> None:
+    seen: Counter[str] = Counter()
+    for seed in seeds:
+        outcome = run_seed(seed, "groups")
+        assert outcome.violation is None, f"python -m tests.simulation --groups --first {seed}"
+        seen += outcome.counts
+
+    assert seen.keys() >= {f"{how} groups" for how in ("cut", "late", "rejected", "partly lost")}
+    assert seen.keys() >= {f"{how} notifications" for how in ("lost", "doubled", "damaged")}
+
+
 @pytest.mark.parametrize("seeds", [range(6), *quarter_in_ci(range(6, 120))], ids=str)
 def test_tasks_start_when_they_can_and_by_priority(seeds: range) -> None:
     seen: Counter[str] = Counter()

@@ -3,6 +3,7 @@
 from tests.simulation.faults import (
     features,
     forgetting,
+    groups,
     journaling,
     progress,
     prompt,
@@ -12,6 +13,17 @@ from tests.simulation.faults import (
     tenants,
 )
 
-MODULES = (protocol, features, progress, prompt, resume, forgetting, journaling, tenants, recovery)
+MODULES = (
+    protocol,
+    features,
+    progress,
+    prompt,
+    resume,
+    forgetting,
+    journaling,
+    tenants,
+    recovery,
+    groups,
+)
 CATALOGS = [module.catalog for module in MODULES]
 FAULTS = {fault.name: fault for each in CATALOGS for fault in each.faults}

@@ -1,0 +1,55 @@
+"""Planted faults of grouped commits."""
+
+import math
+
+from buquet.errors import StoreUnavailable, StoreUnclear
+from buquet.store import Conflict
+from tests.simulation.faults.planting import Catalog, returns
+
+catalog = Catalog("groups")
+add, wrap = catalog.add, catalog.wrap
+
+SEND = "store.groups.CommitGroups._send"
+RECORD = "store.journal.Journal.changes_to_record"
+
+
+def if_unclear(answer):
+    """Return a `_send` that gives this answer to each change of an unclear group."""
+
+    def replacement(send, groups, group):
+        try:
+            return send(groups, group)
+        except StoreUnclear:
+            if len(group) == 1:
+                raise
+            return [answer] * len(group)
+
+    return replacement
+
+
+add("group", "an unclear group is reported as a conflict", SEND, if_unclear(Conflict()))
+add("group", "an unclear group is reported as a success", SEND, if_unclear('"guessed"'))
+add("group", "an unclear group is reported as unsent", SEND, if_unclear(StoreUnavailable("no")))
+add("group", "an unclear group is sent again", "store.groups._is_refusal", returns(True))
+add("group", "a refused group fails all its changes", "store.groups._is_refusal", returns(False))
+add("group", "a group has no size limit", "store.groups._split", lambda _, changes: [changes])
+add("index", "a group ignores the time limit", "store.groups.COMMIT_TIME_LIMIT", math.inf)
+add("journal", "a group writes no record", RECORD, returns([]))
+
+
+@wrap("journal", "a group records only its first entry", RECORD)
+def _(changes_to_record, journal, keys):
+    return changes_to_record(journal, keys[:1])
+
+
+@wrap("group", "a group's answers are in the wrong order", SEND)
+def _(send, groups, group):
+    return send(groups, group)[::-1]
+
+
+@wrap("index", "a group deletes the entries of a change that lost", SEND)
+def _(send, groups, group):
+    answers = send(groups, group)
+    if len(group) > 1 and Conflict() in answers:
+        groups._store.delete(key for change in group for key in change.drop)
+    return answers

@@ -1,0 +1,82 @@
+"""Plans on a store like PostgreSQL, in which groups of commits and notifications go wrong."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from random import Random
+
+from attrs import evolve
+
+from tests.simulation import feature_plans, forgetting, plan, progress_plans, prompt_plans, recovery
+from tests.simulation.plan import AWAY, SPANS, Act, Actor, Fate, Plan, draw_clock
+
+OTHER_FAMILIES = (plan, plan, feature_plans, forgetting, progress_plans, prompt_plans, recovery)
+GROUP_FATES = (*SPANS, *AWAY, *AWAY, *["rejected"] * 3)
+NOTIFICATION_FATES = ("lost", "doubled", "damaged", "slow")
+
+
+def make(seed: int) -> Plan:
+    """Draw backlogs of short tasks, or a plan of another family."""
+    chance = Random(f"groups {seed}")
+    is_aimed = chance.random() < 0.5
+    base = _backlogs(seed, chance) if is_aimed else chance.choice(OTHER_FAMILIES).make(seed)
+    trouble = chance.choice([0, 0.3, 1])
+    fates = [
+        Fate(worker.name, call, kind, round(chance.uniform(0, 3), 3), "notification")
+        for worker in base.workers
+        for call in range(1, 30)
+        if chance.random() < trouble
+        for kind in [chance.choice(NOTIFICATION_FATES)]
+    ]
+    return evolve(base, store="s3", has_transactions=True, fates=(*base.fates, *fates))
+
+
+def _backlogs(seed: int, chance: Random) -> Plan:
+    """Workers only form groups from short tasks that were submitted separately."""
+
+    def submit(at: float) -> Act:
+        ending = chance.choice([*["ok"] * 8, "retry", "fail", "reschedule"])
+        script = ((ending, chance.choice([0.0, 0.0, 0.002])),)
+        return Act(at, "submit", (script,), ttl=chance.choice([*[None] * 9, 8.0]))
+
+    times = [0.0] * 12 + [round(chance.uniform(4, 20), 2)] * 5
+    producers = [
+        Actor(f"producer-{n}", "producer", acts=tuple(map(submit, times)), **draw_clock(chance))
+        for n in range(3)
+    ]
+    workers = [
+        Actor(
+            f"worker-{n}",
+            "worker",
+            begins=round(chance.uniform(2, 2.3), 2),
+            stops=chance.choice([None, None, None, round(chance.uniform(3, 5), 2)]),
+            threads=chance.choice([1, 2, 4]),
+            lease=chance.choice([10.0, 30.0]),
+            roster=chance.choice(["true", "nobody"]),
+            **draw_clock(chance),
+        )
+        for n in range(chance.randint(1, 3))
+    ]
+    # These make single changes of a group lose.
+    changes = tuple(
+        Act(2.5 + n / 5, chance.choice(["cancel", "replay"]), which=chance.randrange(36))
+        for n in range(8)
+    )
+    return Plan(
+        seed,
+        (*producers, *workers, Actor("operator", "operator", acts=changes)),
+        tuple(fate for worker in workers for fate in _group_fates(chance, worker)),
+        calm_at=40.0,
+        constants={"group size": chance.choice([3, 100])},
+    )
+
+
+def _group_fates(chance: Random, worker: Actor) -> Iterator[Fate]:
+    trouble = chance.choice([0.1, 0.3, 0.5])
+    for call in range(1, 12):
+        if chance.random() < trouble:
+            kind = chance.choice(GROUP_FATES)
+            seconds = chance.uniform(*SPANS.get(kind, (0, 0)))
+            if kind.startswith("pause") and chance.random() < 0.5:
+                seconds = 400.0  # beyond a commit's time limit
+            yield Fate(worker.name, call, kind, round(seconds, 3), "put group")
