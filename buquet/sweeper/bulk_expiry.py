@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from typing import NamedTuple
 
 from buquet.client.queue import Queue
@@ -13,7 +14,9 @@ from buquet.core.index import EntryState
 from buquet.core.model import Batch, Task, TaskStatus
 from buquet.core.transitions import Facts
 from buquet.errors import BuquetError
+from buquet.ledger.group_reader import GroupRead
 from buquet.ledger.reader import ListedEntry, Loaded
+from buquet.store.abilities import abilities_of
 
 _Change = tuple[Loaded, Batch, Facts, Errors]
 
@@ -48,23 +51,39 @@ class BulkExpiry:
         clock = self._ledger.store.clock
         begun_at = clock.monotonic()
         counts = Counter[str]()
+        while entries and not self._should_stop():
+            results = self._read_together(entries)
+            self._expire_group(zip(entries, results, strict=False), counts)
+            entries = entries[len(results) :]
+        return Step(counts, clock.monotonic() - begun_at)
+
+    def _read_together(self, entries: Sequence[ListedEntry]) -> Sequence[GroupRead]:
+        if bulk_reads := abilities_of(self._ledger.store).bulk_reads:
+            with suppress(BuquetError):  # single reads will show which batch is at fault
+                return self._ledger.read_group(bulk_reads, [found.entry for found in entries])
+        return [None] * len(entries)
+
+    def _expire_group(
+        self, group: Iterable[tuple[ListedEntry, GroupRead]], counts: Counter[str]
+    ) -> None:
         changes = []
-        for found in entries:
+        for found, already_read in group:
             if self._should_stop():
                 break
             try:
-                if change := self._prepare(found, counts):
+                if change := self._prepare(found, already_read, counts):
                     changes.append(change)
             except BuquetError as error:
                 self._ledger.log_skipped(found.entry.batch_id, error)
         if changes:
             self._commit(changes, counts)
-        return Step(counts, clock.monotonic() - begun_at)
 
-    def _prepare(self, found: ListedEntry, counts: Counter[str]) -> _Change | None:
+    def _prepare(
+        self, found: ListedEntry, already_read: GroupRead, counts: Counter[str]
+    ) -> _Change | None:
         ledger = self._ledger
         counts["visited"] += 1
-        loaded = ledger.read_entry(*found, optimistic=not self._has_lost_a_race)
+        loaded = already_read or ledger.read_entry(*found, optimistic=not self._has_lost_a_race)
         if not isinstance(loaded, Loaded):
             counts["tidied"] += loaded is EntryState.STALE
             return None

@@ -8,10 +8,11 @@ from datetime import datetime
 from buquet.core import index, timing
 from buquet.core.keys import Entry
 from buquet.core.model import Batch, TaskStatus
-from buquet.errors import BuquetError
+from buquet.errors import BuquetError, StoreUnavailable
 from buquet.ledger.compare_and_set import Lost
 from buquet.ledger.reader import SINGLE_BATCH_ERRORS, Loaded
 from buquet.store import COMMIT_TIME_LIMIT
+from buquet.store.bulk_reads import BulkReads
 from buquet.worker.claim.chooser import TaskChooser
 from buquet.worker.claim.claimed_batch import ClaimContext, ClaimedBatch
 from buquet.worker.claim.latency import report_latency
@@ -59,20 +60,51 @@ def _read_claimable_batches(
     The other candidates go back to the scheduler, unless their entries are stale.
     """
     now = context.ledger.now()
-    first_entries = {}
-    if len(candidates) > 1:
+    loaded_by_key: dict[str, Loaded] = {}
+    if len(candidates) > 1 and context.abilities.bulk_reads:
+        candidates, loaded_by_key = _read_group(context, context.abilities.bulk_reads, candidates)
+    elif len(candidates) > 1:
         unread = ((each.entry, each.modified) for each in candidates if each.is_unread)
-        first_entries = context.ledger.read_first_entries(unread, optimistic=is_alone)
+        loaded_by_key = context.ledger.read_first_entries(unread, optimistic=is_alone)
     found = []
     for candidate in candidates:
         try:
-            already_read = first_entries.get(candidate.entry.key)
+            already_read = loaded_by_key.get(candidate.entry.key)
             held = _read_claimable_batch(context, candidate, already_read, now, is_alone=is_alone)
             if held:
                 found.append((candidate, held))
         except BuquetError as error:
             _skip_after_error(context, candidate, error)
     return found
+
+
+def _read_group(
+    context: ClaimContext, bulk_reads: BulkReads, candidates: Sequence[Candidate]
+) -> tuple[list[Candidate], dict[str, Loaded]]:
+    """Read batches together. Return the candidates to go on with, and their batches by key."""
+    try:
+        results = context.ledger.read_group(bulk_reads, [each.entry for each in candidates])
+    except StoreUnavailable as error:
+        context.ledger.log_skipped(candidates[0].entry.batch_id, error)
+        for candidate in candidates:
+            postpone(context, candidate, REREAD_PAUSE_SECONDS)
+        return [], {}
+    except BuquetError:  # single reads will show which batch is at fault
+        return list(candidates), {}
+    remaining = []
+    loaded_by_key = {}
+    with context.dispatcher.scheduling() as scheduler:
+        for candidate, result in zip(candidates, results, strict=False):
+            if result is index.EntryState.STALE:
+                scheduler.finder.entry_dropped(candidate.entry.key)
+            elif isinstance(result, Loaded):
+                remaining.append(candidate)
+                loaded_by_key[candidate.entry.key] = result
+            else:  # its entry may be outdated, so the next read must not trust it
+                remaining.append(candidate._replace(is_unread=False))
+        for candidate in candidates[len(results) :]:
+            scheduler.reads.batch_seen(candidate._replace(loaded=None))
+    return remaining, loaded_by_key
 
 
 def _claim_tasks(
