@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from buquet.concurrency.threads import start_thread
@@ -24,7 +25,7 @@ class Attempt:
         self._parameters = {**DEFAULTS, **parameters, "client_encoding": "UTF8"}
         self._outcomes: list[Connection | Exception] = []
         """Only the first outcome counts."""
-        self._is_hedging = False
+        self._first_thread_ended = threading.Event()
         # Not a Future, whose own lock can stay held after an exception from a signal handler.
         self._finished = threading.Lock()
         self._finished.acquire()
@@ -51,14 +52,13 @@ class Attempt:
             raise outcome
         return outcome
 
-    def hedge(self) -> None:
+    def hedge(self, spare: threading.Lock) -> None:
         """Also connect in a second thread, which starts with the next host if there is one.
 
         The first thread carries on, because a database that is waking up looks like a silent one.
+        The second holds the lock `spare` while both may be connected, and does nothing without it.
         """
-        if not self._is_hedging:
-            self._is_hedging = True
-            start_thread(self._connect_again, name="connect", daemon=True)
+        start_thread(partial(self._connect_again, spare), name="connect", daemon=True)
 
     def close(self) -> None:
         """Close the connection, now or as soon as it opens."""
@@ -71,11 +71,15 @@ class Attempt:
             self._finish(Connection.connect(**self._parameters))
         except Exception as error:  # noqa: BLE001 -- raised in the thread that waits
             self._finish(error.with_traceback(None))  # its frames hold the password
+        self._first_thread_ended.set()
 
-    def _connect_again(self) -> None:
+    def _connect_again(self, spare: threading.Lock) -> None:
+        if not spare.acquire(blocking=False):
+            return
         with suppress(Exception):  # the first thread may still succeed, or will report its error
             self._finish(Connection.connect(**_hedging_parameters(self._parameters)))
-        self._is_hedging = False
+            self._first_thread_ended.wait()
+        spare.release()
 
     def _finish(self, outcome: Connection | Exception) -> None:
         self._outcomes.append(outcome)

@@ -34,6 +34,8 @@ class _Lender:
     def __init__(self, parameters: Mapping[str, Any], size: int) -> None:
         self._parameters = parameters
         self._size = size
+        self.spare: threading.Lock | None = None
+        """Guards the one further connection that a slow attempt may open, if there is room."""
         self._idle: list[Attempt] = []
         self._line: list[threading.Lock] = []
         """A lock for each request to wait on. The first `size` requests may use a connection."""
@@ -71,7 +73,7 @@ class _Lender:
         try:
             connection = attempt.wait(timeout)
         except TimeoutError:
-            self._idle.append(attempt)
+            self._idle.insert(0, attempt)  # open connections are taken first
             raise
         try:
             result = use(connection)
@@ -88,7 +90,8 @@ class _Lender:
     def _take_idle(self, now: float) -> Attempt | None:
         while attempt := self._pop_idle():
             if attempt.is_pending:  # an earlier try has timed out on it
-                attempt.hedge()
+                if spare := self.spare:
+                    attempt.hedge(spare)
                 return attempt
             is_recent = now - attempt.used_at < MAX_IDLE_SECONDS
             if is_recent and attempt.connection and attempt.connection.is_usable():
@@ -117,11 +120,13 @@ class Pool:
         """The subscriptions that listen on the heartbeats' connection."""
         self.for_heartbeats = _Lender(parameters, 1)
         self._for_others = _Lender(parameters, size - 1)
+        self._for_others.spare = threading.Lock()  # until heartbeats need their connection
 
     def lend(self, use: Callable[[Connection], T], timeout: float, now: float) -> T:
         """Call `use` with a connection. Wait `timeout` seconds for a turn, and again to connect."""
         if not is_heartbeat():
             return self._for_others.lend(use, timeout, now)
+        self._for_others.spare = None
         try:
             return self.for_heartbeats.lend(use, timeout, now)
         finally:
