@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator, Sequence
 
-from attrs import frozen
+from attrs import define
 
 from buquet.errors import StoreError, StoreUnavailable, StoreUnclear
 from buquet.store.base import COMMIT_TIME_LIMIT, Change, Conflict
@@ -16,14 +17,17 @@ MAX_GROUP_CHANGES = 100
 MAX_GROUP_BYTES = 2**20
 """A larger change is sent alone."""
 
+JOURNAL_CHECK_SECONDS = 5.0
 
-@frozen
+
+@define(eq=False)
 class CommitGroups:
     """Sends each group as one transaction, together with the journal's record."""
 
     _store: BucketStore
     _transact: Callable[[Sequence[Change]], Sequence[str | Conflict]]
     """Atomically makes the changes whose conditions hold. No two of them have a key in common."""
+    _check_journal_at: float = -math.inf
 
     def commit(self, change: Change) -> str | Conflict:
         """Make one change, as `Store.commit` does."""
@@ -57,7 +61,9 @@ class CommitGroups:
         now = self._store.clock.monotonic()
         timely = {each.key: each for each in group if now - each.begun <= COMMIT_TIME_LIMIT}
         answers = self._transact([*timely.values(), *records]) if timely else []
-        if records:
+        # Without the pause, all threads of a new worker would do this at the same time.
+        if records and now >= self._check_journal_at:
+            self._check_journal_at = now + JOURNAL_CHECK_SECONDS
             journal.ensure_start()
         answer_by_key = dict(zip(timely, answers, strict=False))
         return [answer_by_key.get(change.key) or Conflict() for change in group]

@@ -213,10 +213,15 @@ def _load_batch(
     max_age = COMMIT_TIME_LIMIT / 2 if is_alone else ENTRY_TO_BATCH_WRITE_SECONDS
     if candidate.loaded and age < max_age:
         return candidate.loaded
-    found = context.ledger.read_entry(
+    optimistic = is_alone and candidate.is_unread
+    bulk_reads = context.abilities.bulk_reads
+    found = None
+    if bulk_reads and candidate.entry.is_first and not optimistic:  # one request instead of two
+        [found] = context.ledger.read_group(bulk_reads, [candidate.entry])
+    found = found or context.ledger.read_entry(
         candidate.entry,
         candidate.modified,
-        optimistic=is_alone and candidate.is_unread,
+        optimistic=optimistic,
         tidy=is_alone or candidate.was_dropped,
     )
     if isinstance(found, Loaded):

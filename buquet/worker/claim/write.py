@@ -337,11 +337,13 @@ def _dispatch_claims(context: ClaimContext, drafts: Sequence[_Draft]) -> None:
     dispatcher = context.dispatcher
     reserving = [draft for draft in drafts if draft.reserved.tasks]
     with dispatcher.scheduling() as scheduler:
+        is_remote_group = not context.abilities.is_local and len(reserving) > 1
         for draft in reserving:
             scheduler.reservations.settle(draft.reserved, len(draft.claims))
             has_lost_slots = scheduler.reservations.has_lost_slots(draft.reserved)
             for claim in draft.claims:
                 claim.is_lost |= has_lost_slots
+                claim.is_kept_from_peers = is_remote_group and scheduler.has_peers()
         is_open = dispatcher.end_claiming([claim for each in reserving for claim in each.claims])
     if any(draft.reserved.is_limited for draft in reserving):
         dispatcher.timer.wake()

@@ -77,11 +77,14 @@ class Reads:
             return None
         # On a local store, parallel reads gain nothing, because they only wait for the GIL.
         # A group does its own prefetching.
-        reads_ahead = self._is_remote and not (needs_free_thread or self._can_lead_group(batch))
+        reads_ahead = self._is_remote and not (needs_free_thread or self._can_be_grouped(batch))
         prefetch_count = self._rules.prefetch_count(batch.kind) if reads_ahead else 0
         return batch if self._load.free_threads + prefetch_count > self._expected_tasks else None
 
-    def _can_lead_group(self, batch: Candidate) -> bool:
+    def _can_be_grouped(self, batch: Candidate) -> bool:
+        # A prefetched task loses its place if it is released, but a lone thread keeps the order.
+        if self._is_remote and self._load.threads == 1 and not self._roster.peers:
+            return False
         return self._groups_commits and batch.tasks <= 1 and not self._rules.is_limited(batch.kind)
 
     def _may_be_taken(self, batch: Candidate) -> bool:
@@ -125,27 +128,39 @@ class Reads:
     def begin_similar(self, first_batch: Candidate) -> list[Candidate]:
         """Return more batches to claim together with one, and record that they are being read.
 
-        This applies only to one-task batches of the same kind with short tasks.
+        This applies only to one-task batches with short tasks.
         """
         batches: list[Candidate] = []
-        if not self._can_lead_group(first_batch):
+        if not self._can_be_grouped(first_batch):
             return batches
         max_batches = min(self._rules.prefetch_count(first_batch.kind), MAX_BATCHES_PER_CLAIM) - 1
         while len(batches) < max_batches:
             batch = self._order.first()
             if batch is None:
                 break
-            if batch.kind != first_batch.kind or batch.tasks > 1 or batch.needs_free_thread:
+            if batch.tasks > 1 or batch.needs_free_thread:
                 break
             if batch.tenant and self._round_robin.is_slow(batch.tenant, batch.kind):
                 break
-            # Races for a peer's share would delay the tasks of this worker's own share.
-            if self._is_remote and self._may_be_taken(batch) != self._may_be_taken(first_batch):
+            if self._is_remote:
+                fits = self._fits_remote_group(batch, first_batch, len(batches) + 1)
+            else:
+                fits = batch.kind == first_batch.kind
+            if not fits:
                 break
             self.begin(batch)
             batches.append(batch)
         self._expected_tasks += len(batches)
         return batches
+
+    def _fits_remote_group(self, batch: Candidate, first_batch: Candidate, size: int) -> bool:
+        # Races for a peer's share would delay the tasks of this worker's own share.
+        if self._may_be_taken(batch) != self._may_be_taken(first_batch):
+            return False
+        # Busy threads may stay busy for long, while a peer could run the tasks.
+        free_share = (max(self._load.free_threads, 0) + 1) / self._load.threads
+        max_size = free_share * self._rules.prefetch_count(batch.kind)
+        return size < max_size and self._can_be_grouped(batch)
 
     def batch_seen(self, candidate: Candidate) -> None:
         """Update the table after a batch was read or written.
