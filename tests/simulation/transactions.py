@@ -6,7 +6,7 @@ Releases up to 0.10 can't import this module.
 from functools import partial
 from types import SimpleNamespace
 
-from buquet.store import Conflict
+from buquet.store import Conflict, walk
 from buquet.store.abilities import Abilities, HasAbilities
 from buquet.store.groups import CommitGroups
 from buquet.store.journal import JOURNAL
@@ -23,7 +23,7 @@ class Transactions(HasAbilities):
         self._announcer = Announcer(self.clock)
         self._abilities = Abilities(
             groups_commits=True,
-            bulk_reads=SimpleNamespace(read=self._read),
+            bulk_reads=SimpleNamespace(read=self._read, search=self._search),
             subscribe=partial(channel.subscribe, process),
         )
 
@@ -40,6 +40,9 @@ class Transactions(HasAbilities):
         found = self.get_many(keys)
         for key in keys:
             yield key, found.get(key)
+
+    def _search(self, prefix, _wanted, *, after=""):
+        return walk(self, prefix, after=after)  # a filter is only a shortcut
 
     def _transact(self, changes):
         announced = self._announcer.keys_to_announce(changes)
