@@ -8,6 +8,7 @@ from buquet import StoreAccessDenied, StoreMisconfigured, StoreUnavailable, conn
 from buquet.store import bucket, open_store
 from buquet.store.patience import without_retries
 from buquet.store.postgres import store as postgres_store
+from buquet.testing.conformance import at_once
 from tests.store.postgres.proxy import Proxy
 from tests.support.helpers import wait_until
 from tests.support.ports import refusing_port
@@ -138,3 +139,13 @@ def test_a_database_that_wakes_up_slowly_is_preferred_to_its_replica(postgres, p
     store = open_store(at_ports(postgres.url(), proxy.port, replica.port), give_up_after=20)
 
     assert store.get("server").body == b"primary"
+
+
+@pytest.mark.usefixtures("short_tries")
+def test_second_attempts_to_connect_stay_within_max_connections(url, proxy):
+    proxy.connect_delay = 1.5
+    store = open_store(at_ports(url, proxy.port), give_up_after=20)
+
+    at_once(lambda _: store.get("a"), threads=3)
+
+    assert len(proxy.clients) <= 4
