@@ -251,11 +251,17 @@ class Deployment:
             self._after(delay, submit, "culprit", self.plan.crash_after)
 
     def _fault(self, usual_fault, request):
-        while self._on_next_read and request.operation == "get" and "urgent" in request.key:
+        while self._on_next_read and self._is_read_of_task(request):
             self._begin_incident(self._on_next_read.pop(), request.process)
         if self._is_ongoing("hang"):
             return "hangs"
         return "refuses" if self._is_ongoing("refusals") else usual_fault(request)
+
+    def _is_read_of_task(self, request):
+        # Behind a backlog, a slower version would read its next urgent task, and so begin the
+        # incident, much later.
+        task_types = ("urgent", "background") if self._backlogs else ("urgent",)
+        return request.operation == "get" and any(name in request.key for name in task_types)
 
     def _delay(self, usual_delay, request):
         is_slow = self._is_ongoing("slow spell") or LASTING_SLOWDOWN in self._ends_at

@@ -13,7 +13,7 @@ class GroupingClient(Transactions, Client):
         self._add_abilities(database.table, database.channel, process)
 
     def _send_read(self, keys, execute):
-        return self._request("get", keys[0], execute, len(keys))
+        return self._request("get", " ".join(keys), execute, len(keys))
 
     def _send_group(self, changes, execute):
         row_count = sum(1 + len(change.add) + len(change.drop) for change in changes)

@@ -6,6 +6,8 @@ Releases up to 0.10 can't import this module.
 from functools import partial
 from types import SimpleNamespace
 
+from attrs import fields_dict
+
 from buquet.store import Conflict, walk
 from buquet.store.abilities import Abilities, HasAbilities
 from buquet.store.groups import CommitGroups
@@ -21,11 +23,15 @@ class Transactions(HasAbilities):
         self._channel = channel
         self._groups = CommitGroups(self, self._transact)
         self._announcer = Announcer(self.clock)
-        self._abilities = Abilities(
-            groups_commits=True,
-            bulk_reads=SimpleNamespace(read=self._read, search=self._search),
-            subscribe=partial(channel.subscribe, process),
-        )
+        abilities = {
+            "groups_commits": True,
+            "bulk_reads": SimpleNamespace(read=self._read, search=self._search),
+            "subscribe": partial(channel.subscribe, process),
+            "list_until": self._list_until,
+        }
+        # An earlier commit may know fewer abilities. A new ability must be added above.
+        names = fields_dict(Abilities).keys() - {"is_local"}
+        self._abilities = Abilities(**{name: abilities[name] for name in names})
 
     def get_many(self, keys):
         return self._send_read(keys, partial(self._table.get_many, keys)) if keys else {}
@@ -40,6 +46,10 @@ class Transactions(HasAbilities):
         found = self.get_many(keys)
         for key in keys:
             yield key, found.get(key)
+
+    def _list_until(self, prefix, after, end, limit):
+        page = self.list(prefix, after=after, limit=limit)
+        return page[: 1 + sum(listed.key < end for listed in page)]
 
     def _search(self, prefix, _wanted, *, after=""):
         return walk(self, prefix, after=after)  # a filter is only a shortcut
