@@ -75,7 +75,7 @@ class Queue:
         store: the store that holds the tasks.
         by: the author to record in task histories. Defaults to `user@host`.
         coalesce: whether concurrent submits always share writes. See `batching`.
-        doorbell: whether submits notify idle workers on S3. See `connect`.
+        doorbell: whether submits notify idle workers on S3 and PostgreSQL. See `connect`.
         immediate: whether `submit` runs the task before it returns. Use this in tests.
         chance: the source of random ids and jitter, for tests.
     """
@@ -924,8 +924,8 @@ def connect(
             `url`, `bucket` or `path`, buquet uses the environment variable `BUQUET_URL`.
         by: the author to record in task histories. Defaults to `user@host`.
         coalesce: whether concurrent submits always share writes. See `Queue.batching`.
-        doorbell: whether a submit notifies idle workers on S3, which takes up to two more requests.
-            Without the doorbell, a worker polls at least once per `poll_max`.
+        doorbell: whether a submit notifies idle workers on S3 and PostgreSQL, which takes up to two
+            more requests. Without the doorbell, a worker polls at least once per `poll_max`.
         immediate: whether `submit` runs each task before it returns, using the workers that this
             process has created for the queue. Use this in tests. `"eager"` also runs delayed tasks
             and retries immediately, and raises the last exception of a task that fails.
