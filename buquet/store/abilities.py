@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from attrs import frozen
 
-from buquet.store.base import Store
+from buquet.store.base import PAGE, Listed, Store
 from buquet.store.bulk_reads import BulkReads
 from buquet.store.notifications import Subscription
 
@@ -23,6 +23,8 @@ class Abilities:
     """Reads many objects in one round trip."""
     subscribe: Callable[[], Subscription] | None = None
     """Starts listening for the keys in `Change.announce`."""
+    list_until: Callable[[str, str, str, int], Sequence[Listed]] | None = None
+    """Implements the function `list_until`, and takes its other arguments."""
 
 
 NO_ABILITIES = Abilities()
@@ -45,3 +47,15 @@ def abilities_of(store: Store) -> Abilities:
     if isinstance(store, HasAbilities):
         return store._abilities  # noqa: SLF001 -- not part of the store's public interface
     return NO_ABILITIES
+
+
+def list_until(
+    store: Store, prefix: str, after: str, end: str, limit: int = PAGE
+) -> Sequence[Listed]:
+    """List a page of keys. The store may leave out all but the first key from `end` on.
+
+    This saves an idle worker from downloading the same delayed entries again and again.
+    """
+    if list_page := abilities_of(store).list_until:
+        return list_page(prefix, after, end, limit)
+    return store.list(prefix, after=after, limit=limit)

@@ -212,6 +212,8 @@ class PageRequest(NamedTuple):
     limit: int
     due_between: tuple[float, float] | None = None
     """If this is given, the page may leave out the entries that are due at other times."""
+    end: str | None = None
+    """If this is given, the page may stop after the first key from here on."""
 
 
 class PageResult(NamedTuple):

@@ -45,6 +45,10 @@ GET = "SELECT body, etag FROM {table} WHERE key = $1 AND etag <> $2"
 # With COLLATE, the order is right even if someone has created the table without it.
 LIST = """SELECT key, extract(epoch FROM modified)::text FROM {table}
     WHERE key LIKE $1 AND key COLLATE "C" > $2 ORDER BY key COLLATE "C" LIMIT $3::text::int"""
+LIST_UNTIL = """SELECT key, extract(epoch FROM modified)::text FROM {table}
+    WHERE key LIKE $1 AND key COLLATE "C" > $2 AND key COLLATE "C" <= coalesce(
+        (SELECT key FROM {table} WHERE key COLLATE "C" >= $4 ORDER BY key COLLATE "C" LIMIT 1), $4)
+    ORDER BY key COLLATE "C" LIMIT $3::text::int"""
 DELETE_IF = "DELETE FROM {table} WHERE key = $1 AND etag = $2 RETURNING etag"
 
 MAX_CHANNEL_CHARS = 63
@@ -83,6 +87,7 @@ class PostgresStore(BucketStore, HasAbilities):
                 groups_commits=True,
                 bulk_reads=PostgresBulkReads(self._request_if_table_exists),
                 subscribe=self._subscribe,
+                list_until=self._list_until,
             )
 
     def create_client(self) -> Pool:
@@ -118,8 +123,14 @@ class PostgresStore(BucketStore, HasAbilities):
 
     def list(self, prefix: str, *, after: str = "", limit: int = PAGE) -> list[Listed]:
         """Return the keys that start with `prefix` and sort after `after`, in order."""
+        return [*self._list(LIST, prefix, after, str(min(limit, PAGE)))]
+
+    def _list_until(self, prefix: str, after: str, end: str, limit: int) -> Sequence[Listed]:
+        return self._list(LIST_UNTIL, prefix, after, str(limit), end)
+
+    def _list(self, query: str, prefix: str, *values: str) -> Sequence[Listed]:
         pattern = re.sub(r"([\\%_])", r"\\\1", prefix) + "%"
-        rows = self._request_if_table_exists("list", LIST, pattern, after, str(min(limit, PAGE)))
+        rows = self._request_if_table_exists("list", query, pattern, *values)
         return [Listed(key.decode(), datetime.fromtimestamp(float(at), UTC)) for key, at in rows]
 
     def delete(self, keys: Iterable[str]) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import math
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 
 from attrs import define, field
@@ -17,7 +17,8 @@ from buquet.events import metrics
 from buquet.ledger.doorbell import DoorbellReading
 from buquet.ledger.due_entries import select_due_entries
 from buquet.ledger.ledger import Ledger
-from buquet.store.base import SqlStore
+from buquet.store.abilities import list_until
+from buquet.store.base import Listed, SqlStore
 from buquet.system import MAX_MAIN_THREAD_WAIT_SECONDS
 from buquet.worker.claim.claims import Claims
 from buquet.worker.dispatcher import Dispatcher
@@ -244,8 +245,11 @@ class Poller:
         """List one page of a scan, and return the request for the next page."""
         dispatcher = self._dispatcher
         store = self._ledger.store
+        page: Sequence[Listed]
         if request.due_between and isinstance(store, SqlStore):
             page = select_due_entries(store, *request.due_between, after=request.after)
+        elif request.end:
+            page = list_until(store, keys.READY, request.after, request.end, request.limit)
         else:
             page = store.list(keys.READY, after=request.after, limit=request.limit)
         self._just_submitted.note_page(page)

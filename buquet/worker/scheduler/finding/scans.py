@@ -142,7 +142,13 @@ class Scans:
     def next_page(self, kind: ScanKind) -> PageRequest | None:
         """Return the request for the next page of a scan; None at its end."""
         scan = self._active[kind]
-        return None if scan.after is None else PageRequest(scan.after, scan.limit)
+        if scan.after is None:
+            return None
+        if kind is not ScanKind.POLL:
+            return PageRequest(scan.after, scan.limit)
+        # A minute more than `merge` needs now, since the response takes time.
+        end = keys.ready_minute_prefix(int(scan.begun_at + self._poll_max) // 60 + 2)
+        return PageRequest(scan.after, scan.limit, end=end)
 
     def begin(self, kind: ScanKind, now: float, *, whole: bool) -> None:
         """Begin a scan, or resume a failed scan. With `whole`, a poll lists all due entries."""
