@@ -207,7 +207,7 @@ def test_configuration_files_that_are_shown_can_be_used(
 def test_code_blocks_use_only_known_languages(path: Path) -> None:
     shown = {"", "sh", "text", "mermaid"}
     read = {"python", "ini", "json", "yaml", "toml", "dockerfile", "layers", "worker", "promql"}
-    read |= {"sql"} if path.name == "postgres.md" else set()
+    read |= {"sql"} if path.name in ("postgres.md", "postgres-sql.md") else set()
     is_played = path.name in ("tutorial.md", "troubleshooting.md", "cli.md") or path == README
     played = {"console"} if is_played else set()
 
