@@ -197,9 +197,8 @@ class KeyLister:
         if prefix == keys.BATCHES or object_filter == ObjectFilter():
             return list(candidates_of(matches, self.wanted))
         # An entry that doesn't match may belong to a batch whose object does.
-        listed = bulk_reads.search(prefix, ObjectFilter(), after=after)
-        entries = list(candidates_of(listed, self.wanted))
         matching_ids = {each.batch_id for each in candidates_of(matches, self.wanted)}
+        entries = candidates_of(bulk_reads.search(prefix, ObjectFilter(), after=after), self.wanted)
         return [evolve(each, needs_object=each.batch_id not in matching_ids) for each in entries]
 
     def is_search_cheaper(self, reads: int) -> bool:
