@@ -45,7 +45,7 @@ class GroupReader(BatchReader):
     ) -> GroupRead:
         with suppress(DamagedObject):
             if stored_batch:
-                loaded = self._loaded_object(stored_batch, entry.batch_id)
+                loaded = self._decode_object(stored_batch, entry.batch_id)
                 if index.entry_state(entry, loaded.batch) is EntryState.CURRENT:
                     return loaded
                 return None if stored_entry else EntryState.STALE
@@ -66,9 +66,6 @@ class GroupReader(BatchReader):
             if problem:
                 raise problem
             stored = found.get(keys.batch_key(batch_id))
-            return self._loaded_object(stored, batch_id) if stored else None
+            return self._decode_object(stored, batch_id) if stored else None
 
         return load
-
-    def _loaded_object(self, stored: Stored, batch_id: str) -> Loaded:
-        return Loaded(self.decode(stored, keys.batch_key(batch_id), batch_id), stored.etag)

@@ -50,12 +50,12 @@ def abilities_of(store: Store) -> Abilities:
 
 
 def list_until(
-    store: Store, prefix: str, after: str, end: str, limit: int = PAGE
+    store: Store, prefix: str, after: str, end: str | None, limit: int = PAGE
 ) -> Sequence[Listed]:
     """List a page of keys. The store may leave out all but the first key from `end` on.
 
     This saves an idle worker from downloading the same delayed entries again and again.
     """
-    if list_page := abilities_of(store).list_until:
+    if end and (list_page := abilities_of(store).list_until):
         return list_page(prefix, after, end, limit)
     return store.list(prefix, after=after, limit=limit)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import datetime
+from functools import partial
 from typing import Any, Protocol, cast
 
 from attrs import field, frozen
@@ -233,9 +234,14 @@ def _add_entry(store: Store, key: str) -> None:
 
 def walk(store: Store, prefix: str, *, after: str = "") -> Iterator[Listed]:
     """Yield all keys under a prefix, reading them page by page."""
+    yield from walk_pages(partial(store.list, prefix), after)
+
+
+def walk_pages(list_page: Callable[..., Sequence[Listed]], after: str) -> Iterator[Listed]:
+    """Yield the keys that `list_page(after=...)` returns, up to a page that isn't full."""
     while True:
         with shielded():
-            page = store.list(prefix, after=after)
+            page = list_page(after=after)
         yield from page
         if len(page) < PAGE:
             return

@@ -53,6 +53,5 @@ class DueEntries:
 
     def _entries_until(self, now: datetime, *, after: str) -> Iterator[ListedEntry]:
         minute = minute_of(now)
-        return takewhile(
-            lambda each: each.entry.minute <= minute, self._ledger.entries(after=after)
-        )
+        entries = self._ledger.entries(after=after, end=ready_minute_prefix(minute + 1))
+        return takewhile(lambda each: each.entry.minute <= minute, entries)

@@ -111,15 +111,11 @@ class Connection(psycopg.Connection[Any]):
         results = self._read_results(prelude_timeout, timeout)
         if statement.notification:
             self._await_notification(min(timeout, NOTIFICATION_TIMEOUT_SECONDS))
-        if results[0].ntuples:
-            server_time, backend_pid, *_ = _rows_of(results[0])[0][0].split()
-            # A pooler makes up the process id that it gives to libpq.
-            self.has_pooler = int(backend_pid) != given_pid
-        for result in results:
-            if result.status == pq.ExecStatus.FATAL_ERROR:
-                message = result.error_field(pq.DiagnosticField.MESSAGE_PRIMARY) or b""
-                sqlstate = result.error_field(pq.DiagnosticField.SQLSTATE) or b""
-                raise RolledBack(message.decode(errors="replace"), sqlstate.decode())
+        _raise_first_error(results[:1])
+        server_time, backend_pid, *_ = (results[0].get_value(0, 0) or b"").split()
+        # A pooler makes up the process id that it gives to libpq.
+        self.has_pooler = int(backend_pid) != given_pid
+        _raise_first_error(results[1:])
         rows = _rows_of(results[1])
         schemas = _rows_of(results[2]) if statement.table_to_locate else []
         return Response(float(server_time), rows, schemas[0][0].decode() if schemas else None)
@@ -167,6 +163,14 @@ def is_ready(sockets: Sequence[int], events: int, timeout: float) -> bool:
         for socket in sockets:
             selector.register(socket, events)
         return bool(selector.select(timeout))
+
+
+def _raise_first_error(results: Sequence[PGresult]) -> None:
+    for result in results:
+        if result.status == pq.ExecStatus.FATAL_ERROR:
+            message = result.error_field(pq.DiagnosticField.MESSAGE_PRIMARY) or b""
+            sqlstate = result.error_field(pq.DiagnosticField.SQLSTATE) or b""
+            raise RolledBack(message.decode(errors="replace"), sqlstate.decode())
 
 
 def _rows_of(result: PGresult) -> list[Row]:

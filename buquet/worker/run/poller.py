@@ -248,10 +248,8 @@ class Poller:
         page: Sequence[Listed]
         if request.due_between and isinstance(store, SqlStore):
             page = select_due_entries(store, *request.due_between, after=request.after)
-        elif request.end:
-            page = list_until(store, keys.READY, request.after, request.end, request.limit)
         else:
-            page = store.list(keys.READY, after=request.after, limit=request.limit)
+            page = list_until(store, keys.READY, request.after, request.end, request.limit)
         self._just_submitted.note_page(page)
         is_look_back = kind is ScanKind.LOOK_BACK
         look_back_in = dispatcher.dependency_checks.note_page(page, is_look_back=is_look_back)
