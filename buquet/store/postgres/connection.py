@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import secrets
 import selectors
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -17,9 +18,13 @@ Row = tuple[bytes, ...]
 
 NOTIFICATION_TIMEOUT_SECONDS = 1.0
 
+MAX_PREPARED_STATEMENTS = 50
+"""Each takes memory on the server, and a process may use any number of tables."""
+
 _PRELUDE = b"""SELECT concat_ws(' ', extract(epoch FROM clock_timestamp()), pg_backend_pid(),
     set_config('lock_timeout', $1, true),
     set_config('enable_sort', 'off', true),
+    set_config('enable_seqscan', 'off', true),
     CASE current_setting('jit', true) WHEN 'on' THEN set_config('jit', 'off', true) END,
     CASE current_setting('synchronous_commit')
         WHEN 'off' THEN set_config('synchronous_commit', 'local', true) END)"""
@@ -29,6 +34,7 @@ _PRELUDE = b"""SELECT concat_ws(' ', extract(epoch FROM clock_timestamp()), pg_b
   locked table would use up all its connections.
 - If the statistics predate a backlog, the planner would sort the whole backlog for each page of a
   listing, instead of following the index.
+- A statement that was prepared while the table was small would go on scanning all of it.
 - If a listing has to sort anyway, its plan looks so costly that the server would compile it first.
 - With asynchronous commits, a server crash could lose a submit or undo a claim.
 """
@@ -50,6 +56,8 @@ class Statement(NamedTuple):
     """A table whose schema is looked up afterwards, in the same transaction."""
     notification: Sequence[bytes] = ()
     """A channel and a payload to send after the transaction. If that fails, it is ignored."""
+    may_prepare: bool = False
+    """Whether the query is frequent, and one plan suits all its values."""
 
 
 class Response(NamedTuple):
@@ -67,6 +75,8 @@ class Connection(psycopg.Connection[Any]):
     """Whether it leads through a pooler such as PgBouncer; None before the first response."""
     channels: frozenset[str] = frozenset()
     """The channels on which it listens."""
+    _prepared_names: Mapping[bytes, bytes] = {}
+    _can_prepare = True
 
     def __del__(self, *_: Any) -> None:
         """Don't warn of an open connection. `pgconn` closes itself, except in a forked child."""
@@ -99,18 +109,23 @@ class Connection(psycopg.Connection[Any]):
         given_pid = libpq.backend_pid
         libpq.enter_pipeline_mode()
         lock_timeout = 0.8 * timeout  # so that the server gives up first, with a clear outcome
-        libpq.send_query_params(_PRELUDE, [b"%dms" % max(1000 * lock_timeout, 1)])
+        prepares = statement.may_prepare and self._can_prepare and self.has_pooler is False
+        self._send_query(_PRELUDE, [b"%dms" % max(1000 * lock_timeout, 1)], prepares=prepares)
         prelude_timeout = timeout
         if stall_timeout and self.has_pooler is not None:
             prelude_timeout = min(stall_timeout, timeout)
             libpq.send_flush_request()
-        self._send(statement)
+        self._send_query(statement.query.encode(), statement.values, prepares=prepares)
+        self._end_transaction(statement)
         while libpq.flush():
             events = selectors.EVENT_READ | selectors.EVENT_WRITE
             self._wait(events, prelude_timeout if libpq.is_busy() else timeout)
         results = self._read_results(prelude_timeout, timeout)
         if statement.notification:
             self._await_notification(min(timeout, NOTIFICATION_TIMEOUT_SECONDS))
+        # After an error, it is unknown which statements the server has prepared.
+        if prepares and any(result.status == pq.ExecStatus.FATAL_ERROR for result in results):
+            self._can_prepare = False
         _raise_first_error(results[:1])
         server_time, backend_pid, *_ = (results[0].get_value(0, 0) or b"").split()
         # A pooler makes up the process id that it gives to libpq.
@@ -120,14 +135,22 @@ class Connection(psycopg.Connection[Any]):
         schemas = _rows_of(results[2]) if statement.table_to_locate else []
         return Response(float(server_time), rows, schemas[0][0].decode() if schemas else None)
 
-    def _send(self, statement: Statement) -> None:
-        query, values, table_to_locate, notification = statement
+    def _send_query(self, query: bytes, values: Sequence[bytes], *, prepares: bool) -> None:
         formats = [pq.Format.BINARY] * len(values)
-        self.pgconn.send_query_params(query.encode(), values, None, formats, pq.Format.BINARY)
-        if table_to_locate:
+        names = self._prepared_names
+        if prepares and query not in names and len(names) < MAX_PREPARED_STATEMENTS:
+            names = self._prepared_names = {**names, query: secrets.token_hex(8).encode()}
+            self.pgconn.send_prepare(names[query], query)
+        if prepares and query in names:
+            self.pgconn.send_query_prepared(names[query], values, formats, pq.Format.BINARY)
+        else:
+            self.pgconn.send_query_params(query, values, None, formats, pq.Format.BINARY)
+
+    def _end_transaction(self, statement: Statement) -> None:
+        if table_to_locate := statement.table_to_locate:
             self.pgconn.send_query_params(_SCHEMA_OF_TABLE, [table_to_locate.encode()])
         self.pgconn.pipeline_sync()
-        if notification:
+        if notification := statement.notification:
             with suppress(psycopg.Error):  # the write's own response decides
                 self.pgconn.send_query_params(_NOTIFY, notification)
                 self.pgconn.pipeline_sync()
@@ -147,7 +170,11 @@ class Connection(psycopg.Connection[Any]):
             elif result := self.pgconn.get_result():
                 if result.status == pq.ExecStatus.PIPELINE_SYNC:
                     return results
-                results.append(result)
+                is_of_prepare = (
+                    result.status == pq.ExecStatus.COMMAND_OK and not result.command_status
+                )
+                if not is_of_prepare:
+                    results.append(result)
         raise psycopg.OperationalError("the server closed the connection")
 
     def _wait(self, events: int, timeout: float) -> None:

@@ -227,7 +227,7 @@ class PostgresStore(BucketStore, HasAbilities):
             waited = self.clock.monotonic() - started_at
             seconds_left = max(timeout - waited, timeout / 3)
             stall_timeout = self._stall_timeout(seconds_left) if can_resend else None
-            statement = Statement(query, encoded, notification=notification)
+            statement = self._statement(request, query, encoded, notification)
             rows = self._run(connection, statement, seconds_left, stall_timeout)
             pool.has_pooler = connection.has_pooler
             return rows
@@ -249,6 +249,20 @@ class PostgresStore(BucketStore, HasAbilities):
             raise StoreUnclear(f"A write may or may not have taken effect. {problems[-1]}")
         raise problems[-1]
 
+    def _statement(
+        self, request: str, query: str, values: Sequence[bytes], notification: Sequence[bytes]
+    ) -> Statement:
+        table = self._quoted_table
+        has_schema = "." in table
+        return Statement(
+            query.format(table=table),
+            values,
+            table_to_locate=None if has_schema else table,
+            notification=notification,
+            # A listing can only use the index if the planner knows its prefix.
+            may_prepare=has_schema and request in ("get", "put"),
+        )
+
     def _run(
         self,
         connection: Connection,
@@ -257,11 +271,7 @@ class PostgresStore(BucketStore, HasAbilities):
         stall_timeout: float | None,
     ) -> Sequence[Row]:
         """Run a statement once, and learn the server's time and the table's schema from it."""
-        table = self._quoted_table
-        has_schema = "." in table
-        statement = statement._replace(
-            query=statement.query.format(table=table), table_to_locate=None if has_schema else table
-        )
+        table = statement.table_to_locate
         sent_at = self.clock.monotonic()
         response = connection.run(statement, timeout, stall_timeout)
         elapsed = self.clock.monotonic() - sent_at

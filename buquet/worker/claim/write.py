@@ -24,7 +24,12 @@ from buquet.core.transitions import Facts
 from buquet.errors import BuquetError, Contention, StoreRefused
 from buquet.ledger.compare_and_set import Lost
 from buquet.ledger.reader import SINGLE_BATCH_ERRORS, Loaded
-from buquet.worker.claim.claimed_batch import ClaimContext, ClaimedBatch, logger
+from buquet.worker.claim.claimed_batch import (
+    RESULT_DELAY_SECONDS,
+    ClaimContext,
+    ClaimedBatch,
+    logger,
+)
 from buquet.worker.claim.requeue import requeue_unclaimed
 from buquet.worker.jobs import Claim, Lease, Outcome, released
 from buquet.worker.messages import LimitRequest, Reservation
@@ -95,8 +100,14 @@ def write_result(context: ClaimContext, outcome: Outcome) -> None:
 
 
 def write_waiting_results(context: ClaimContext) -> None:
-    """Write the waiting results of all grouped batches, as one group."""
+    """Write the waiting results of all grouped batches, as one group, unless more will follow."""
     waiting = [held for held in context.batches.all() if held.outcomes and held.is_grouped]
+    if waiting and not context.abilities.is_local:
+        seconds = min(held.seconds_until_flush() for held in waiting)
+        # Otherwise each thread would write its last result of a group separately.
+        if seconds and context.dispatcher.expects_result_within(min(seconds, RESULT_DELAY_SECONDS)):
+            context.dispatcher.timer.wake(seconds)
+            return
     write_group(context, [Write(held) for held in waiting if held.may_write()])
 
 

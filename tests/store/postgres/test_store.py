@@ -17,6 +17,7 @@ from buquet import (
     StoreUnavailable,
     StoreUnclear,
     SubmitUnclear,
+    Sweeper,
     Worker,
     connect,
 )
@@ -24,9 +25,10 @@ from buquet.clock import SystemClock
 from buquet.store import bucket, check_deleting, open_store
 from buquet.store.check import check_races
 from buquet.store.heartbeats import as_heartbeat
+from buquet.store.postgres.connection import Connection
 from buquet.store.postgres.store import CREATE_TABLE
 from buquet.testing import FakeClock
-from buquet.testing.conformance import ForkConformance, StoreConformance, at_once
+from buquet.testing.conformance import ForkConformance, StoreConformance, at_once, new_change
 from scripts.bench.postgres import add_finished_tasks, run_one_task
 from tests.docs.reading import ROOT, blocks
 from tests.support.helpers import at_work, wait_until
@@ -249,6 +251,57 @@ def test_the_server_does_not_compile_statements(postgres, url):
     [setting] = open_store(f"{url}?options=-cjit%3Don").list("")
 
     assert setting.key == "off"
+
+
+def test_statements_prepared_on_a_small_table_do_not_scan_it(postgres, url, store):
+    scans = "SELECT seq_scan FROM pg_stat_user_tables WHERE relname = 'buquet'"
+
+    def count_scans():
+        store.close()  # a session reports its statistics when it ends
+        wait_until(lambda: postgres.run(url, OTHER_CONNECTIONS) == "0")
+        return postgres.run(url, scans)
+
+    store.put("a", b"")
+    postgres.run(url, "ANALYZE buquet")
+    scans_before = count_scans()
+
+    for _ in range(10):
+        store.commit(new_change(store, "a", if_match=store.get("a").etag, drop=("b",)))
+
+    assert count_scans() == scans_before
+
+
+def test_a_write_succeeds_after_the_server_has_lost_its_prepared_statements(store):
+    for _ in range(3):
+        store.put("a", b"1")
+    assert store._request("list", "SELECT name FROM pg_prepared_statements", ())
+    store._request("list", "DEALLOCATE ALL", ())
+
+    assert store.put("a", b"2") == store.get("a").etag
+
+
+def test_polls_and_sweeps_do_not_download_delayed_entries(queue, monkeypatch):
+    for hours in range(1, 30):
+        queue.submit("mail", delay=timedelta(hours=hours))
+    worker = Worker(queue, poll_max=0.1, check=False)
+    worker.task("mail")(str)
+    run = Connection.run
+    page_sizes = []
+
+    def count_rows(connection, statement, *timeouts):
+        response = run(connection, statement, *timeouts)
+        if b"ready/%" in statement.values:
+            page_sizes.append(len(response.rows))
+        return response
+
+    monkeypatch.setattr(Connection, "run", count_rows)
+
+    Sweeper(queue).sweep_once()
+    with at_work(worker):
+        wait_until(lambda: len(page_sizes) > 5)
+
+    page_sizes.remove(max(page_sizes))  # a new worker lists the whole index once
+    assert set(page_sizes) == {1}
 
 
 def test_requests_are_counted(url):
