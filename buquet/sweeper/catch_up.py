@@ -170,7 +170,7 @@ class CatchUp:
 
 
 def _expire_in_groups(expiry: BulkExpiry, entries: Iterable[ListedEntry]) -> Iterator[Step]:
-    """Expire a group of batches per transaction. On a local store, that is faster than threads."""
+    """Expire a group of batches per transaction. That is faster than threads."""
     group: list[ListedEntry] = []
     task_count = 0
     max_tasks = MIN_GROUP_TASKS

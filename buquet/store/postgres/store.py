@@ -82,7 +82,7 @@ class PostgresStore(BucketStore, HasAbilities):
         self._groups: CommitGroups | None = None
         # Groups and bulk reads would bypass the methods of a subclass.
         if all(getattr(type(self), name) is getattr(PostgresStore, name) for name in REQUESTS):
-            self._groups = CommitGroups(self, partial(self._write, is_checked=True))
+            self._groups = CommitGroups(self, partial(self._write_changes, is_checked=True))
             self._abilities = Abilities(
                 groups_commits=True,
                 bulk_reads=PostgresBulkReads(self._request_if_table_exists),
@@ -111,7 +111,7 @@ class PostgresStore(BucketStore, HasAbilities):
         """Write an object, on a condition if one is given, and return its new etag."""
         is_conditional = if_absent or bool(if_match)
         change = Change(key, body, if_match or None, is_conditional=is_conditional, begun=math.inf)
-        return self._write([change], is_checked=is_committing.get())[0]
+        return self._write_changes([change], is_checked=is_committing.get())[0]
 
     def commit(self, change: Change) -> str | Conflict:
         """Put the object if its condition holds, and change its entries in the same transaction."""
@@ -123,12 +123,12 @@ class PostgresStore(BucketStore, HasAbilities):
 
     def list(self, prefix: str, *, after: str = "", limit: int = PAGE) -> list[Listed]:
         """Return the keys that start with `prefix` and sort after `after`, in order."""
-        return [*self._list(LIST, prefix, after, str(min(limit, PAGE)))]
+        return [*self._list_rows(LIST, prefix, after, str(min(limit, PAGE)))]
 
     def _list_until(self, prefix: str, after: str, end: str, limit: int) -> Sequence[Listed]:
-        return self._list(LIST_UNTIL, prefix, after, str(limit), end)
+        return self._list_rows(LIST_UNTIL, prefix, after, str(limit), end)
 
-    def _list(self, query: str, prefix: str, *values: str) -> Sequence[Listed]:
+    def _list_rows(self, query: str, prefix: str, *values: str) -> Sequence[Listed]:
         pattern = re.sub(r"([\\%_])", r"\\\1", prefix) + "%"
         rows = self._request_if_table_exists("list", query, pattern, *values)
         return [Listed(key.decode(), datetime.fromtimestamp(float(at), UTC)) for key, at in rows]
@@ -146,7 +146,9 @@ class PostgresStore(BucketStore, HasAbilities):
         """Delete an object if it has this etag, and return whether it was deleted."""
         return bool(self._request_if_table_exists("delete", DELETE_IF, key, etag))
 
-    def _write(self, changes: Sequence[Change], *, is_checked: bool) -> Sequence[str | Conflict]:
+    def _write_changes(
+        self, changes: Sequence[Change], *, is_checked: bool
+    ) -> Sequence[str | Conflict]:
         """Make changes in one transaction, and announce their new entries.
 
         With `is_checked`, the caller finds out whether an unclear write took effect.

@@ -83,8 +83,11 @@ def test_notices_and_hints_mention_neither_buckets_nor_dollars(cli, url, queue, 
 
     outputs += [cli("report").output, cli("stats").output]
     outputs.append(cli("copy", "--dry-run", url, f"{url}?table=other").output)
+    monkeypatch.setattr("buquet.client.query.inspector.needs_budget", lambda _: True)
+    outputs.append(cli("report").output)  # as on a plug-in's store without bulk reads
 
-    assert "Reading about" in outputs[2]
+    assert "Reading about" not in outputs[2]
+    assert "Reading about" in outputs[-1]
     assert [output for output in outputs if ABOUT_S3.search(output)] == []
 
 

@@ -75,6 +75,10 @@ class Rings:
             self.needs_poll = True
         self._ring = ring
 
+    def note_notification(self) -> None:
+        """Record that an entry in this worker's share has been announced."""
+        self.is_notified = True
+
     def note_poll(self) -> None:
         """Record that a poll begins. It will find the entries of all rings so far."""
         self.was_poll_rung = self.needs_poll or self.is_notified
