@@ -113,6 +113,8 @@ class Output:
     """Which fields of the result were left to their defaults."""
     losses: tuple[str, ...] = ()
     """Warnings about the parts of the result that would be lost or changed when it is read back."""
+    size: int = 0
+    """The value's size as JSON, in bytes."""
 
 
 def _with_tuples(options: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -348,11 +350,12 @@ class Handler:
         losses: list[str] = []
         note = ""
         if payload.has_only_json_types(value):
-            payload.size(value, "output")
+            size = payload.size(value, "output")
         else:
             value, note = self.parameters.output(value, losses)
+            size = len(payload.dumps(value))
         schemas.check(value, self.options.get("output_schema"), "output")
-        return Output(payload.copy(value), note, tuple(losses))
+        return Output(payload.copy(value), note, tuple(losses), size)
 
 
 def submit_options(options: Mapping[str, Any]) -> SubmitOptions:

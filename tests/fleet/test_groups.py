@@ -90,3 +90,37 @@ def test_last_tasks_of_a_flood_start_promptly(fleet):
         fleet.finish()
 
         assert fleet.waits[last_id] < 0.2
+
+
+@pytest.mark.parametrize("urgency", [{"priority": 1}, {"ttl": 3}])
+@pytest.mark.parametrize("threads", [2, 8])
+def test_unexpectedly_slow_group_makes_way_for_an_urgent_task(fleet, urgency, threads):
+    for number in range(250):
+        fleet.submit(SHORT if number < 130 else 1)
+    fleet.start(threads=threads, types=("work", "other"))
+    while len(fleet.waits) <= 130:
+        fleet.run(0.1)
+
+    urgent_id = fleet.submit(SHORT, "other", **urgency)
+    fleet.run(1.5)
+
+    assert urgent_id in fleet.waits
+
+
+def test_large_outputs_do_not_pile_up_in_a_group(fleet):
+    unwritten_counts = []
+
+    def export(seconds, context):
+        fleet.handle(seconds, context)
+        stored_count = len(fleet.bucket.list("payloads/"))
+        unwritten_counts.append(fleet.ended - stored_count)
+        return "x" * 100_000
+
+    fleet.handler = export
+    for _ in range(40):
+        fleet.submit(SHORT)
+
+    fleet.start(threads=2)
+    fleet.finish()
+
+    assert max(unwritten_counts) <= 2

@@ -354,6 +354,7 @@ def _dispatch_claims(context: ClaimContext, drafts: Sequence[_Draft]) -> None:
             has_lost_slots = scheduler.reservations.has_lost_slots(draft.reserved)
             for claim in draft.claims:
                 claim.is_lost |= has_lost_slots
+                claim.is_in_remote_group = is_remote_group
                 claim.is_kept_from_peers = is_remote_group and scheduler.has_peers()
         is_open = dispatcher.end_claiming([claim for each in reserving for claim in each.claims])
     if any(draft.reserved.is_limited for draft in reserving):

@@ -176,7 +176,7 @@ class Runner:
             self._watchdog.arm(attempt, _timeout_of(claim.task, handler))
             try:
                 output = call_handler(handler, claim, self._queue, self._hooks.middleware)
-                return _complete_transition(handler, output)
+                return _complete_transition(claim, handler, output)
             finally:
                 self._watchdog.disarm(attempt)
         except BaseException as error:  # noqa: BLE001 -- SystemExit is the handler's failure too
@@ -225,7 +225,7 @@ def _call_in_child(
     token = current_task.set(task)  # for the log records that the child forwards
     try:
         output = child.run(attempt, handler, _timeout_of(task, handler))
-        return _complete_transition(handler, output)
+        return _complete_transition(attempt.claim, handler, output)
     except BaseException as error:  # noqa: BLE001 -- SystemExit is the handler's failure too
         return error
     finally:
@@ -236,7 +236,8 @@ def _timeout_of(task: Task, handler: Handler) -> float:
     return task.timeout_seconds or handler.timeout_seconds
 
 
-def _complete_transition(handler: Handler, output: Output) -> Transition:
+def _complete_transition(claim: Claim, handler: Handler, output: Output) -> Transition:
+    claim.output_size = output.size
     if output.losses:
         warn(handler.name, output.losses, may_raise=False)
     return partial(transitions.complete, output=output.value, note=output.note)

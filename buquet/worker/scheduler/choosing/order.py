@@ -15,6 +15,7 @@ from itertools import chain
 
 from attrs import define, field
 
+from buquet.core.model import Task
 from buquet.worker.jobs import Claim
 from buquet.worker.messages import Candidate
 from buquet.worker.scheduler.backlog.lanes import LaneKey
@@ -22,7 +23,7 @@ from buquet.worker.scheduler.backlog.ready_queue import ReadyQueue
 from buquet.worker.scheduler.backlog.round_robin import RoundRobin
 from buquet.worker.scheduler.backlog.table import Table, TableRow
 from buquet.worker.scheduler.finding.scans import Scans
-from buquet.worker.scheduler.limits.rules import Rules
+from buquet.worker.scheduler.limits.rules import DEADLINE_RISK_MARGIN_SECONDS, Rules, deadline_of
 from buquet.worker.scheduler.load import Load
 
 MAX_FULL_LIMIT_READS_IN_A_ROW = 50
@@ -147,6 +148,14 @@ class Order:
         if rival.entry.key == key or self._table.is_late(rival.entry.key):
             return False
         return self.may_start(rival, ending_claims)
+
+    def has_more_urgent(self, task: Task) -> bool:
+        """Return whether the first batch has a higher priority, or an earlier and near deadline."""
+        batch = self.first()
+        if batch is None or batch.entry.priority < task.priority:
+            return False
+        near_until = min(deadline_of(task), self._load.now + DEADLINE_RISK_MARGIN_SECONDS)
+        return batch.entry.priority > task.priority or self._load.now < batch.deadline < near_until
 
     def is_reading_higher_priority(self, priority: int) -> bool:
         """Return whether a thread is reading a batch of a higher priority."""
