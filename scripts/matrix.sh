@@ -14,7 +14,7 @@ fi
 
 # Django and Flask, the manual, and the code that depends most on the version of Python.
 quick_tests=(
-    tests/{contract,contrib,core,concurrency,docs,handlers,values,worker/isolation,process}
+    tests/{contract,contrib,core,concurrency,docs,handlers,store/postgres,values,worker/isolation,process}
     tests/{test_clock,test_lazy_loading,client/test_registry,store/sqlite/test_sqlite}.py
     tests/store/test_interrupted_bucket.py
     tests/worker/test_{error_reports,timeouts,watchdog}.py
@@ -29,7 +29,7 @@ long_tests=(
 )
 # Where our code meets a dependency.
 lowest_quick_tests=(
-    tests/{contrib,core,values}
+    tests/{contrib,core,store/postgres,values}
     tests/cli/{test_help,test_exit_codes,output/test_snapshots}.py
     tests/events/test_metrics.py
     tests/store/s3/test_{s3,boto3,errors,https}.py

@@ -18,6 +18,7 @@ MAX_GROUP_BYTES = 2**20
 """A larger change is sent alone."""
 
 JOURNAL_CHECK_SECONDS = 5.0
+"""The pause between two tries to read or write the journal's start."""
 
 
 @define(eq=False)

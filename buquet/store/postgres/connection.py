@@ -84,7 +84,7 @@ class Connection(psycopg.Connection[Any]):
     def is_usable(self) -> bool:
         """Return False if either side has closed this idle connection, as after a restart."""
         while not self.closed and is_ready([self.pgconn.socket], selectors.EVENT_READ, 0):
-            if not self.channels:  # only a notification is no sign of trouble
+            if not self.channels:  # it can't be a notification, so the server is leaving
                 return False
             try:
                 self.pgconn.consume_input()
