@@ -42,7 +42,7 @@ def abilities_of(store: Store) -> Abilities:
 
     A wrapper doesn't inherit a remote store's abilities, since they would bypass its methods.
     """
-    if store.shares_commits:
+    if getattr(store, "shares_commits", False):  # `Queue.store` may lack the defaults
         return _LOCAL
     if isinstance(store, HasAbilities):
         return store._abilities  # noqa: SLF001 -- not part of the store's public interface
