@@ -136,6 +136,7 @@ class Connection(psycopg.Connection[Any]):
         return Response(float(server_time), rows, schemas[0][0].decode() if schemas else None)
 
     def _send_query(self, query: bytes, values: Sequence[bytes], *, prepares: bool) -> None:
+        values = list(values)  # psycopg 3.2.1 refuses a tuple
         formats = [pq.Format.BINARY] * len(values)
         names = self._prepared_names
         if prepares and query not in names and len(names) < MAX_PREPARED_STATEMENTS:
@@ -152,7 +153,7 @@ class Connection(psycopg.Connection[Any]):
         self.pgconn.pipeline_sync()
         if notification := statement.notification:
             with suppress(psycopg.Error):  # the write's own response decides
-                self.pgconn.send_query_params(_NOTIFY, notification)
+                self._send_query(_NOTIFY, notification, prepares=False)
                 self.pgconn.pipeline_sync()
 
     def _await_notification(self, timeout: float) -> None:
