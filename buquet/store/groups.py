@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 
 from attrs import define
 
@@ -70,8 +70,9 @@ class CommitGroups:
         return [answer_by_key.get(change.key) or Conflict() for change in group]
 
 
-def _split(changes: Sequence[Change]) -> Iterator[list[Change]]:
+def _split(changes: Sequence[Change]) -> list[list[Change]]:
     """Split changes into groups of bounded size, in which no key occurs twice."""
+    groups: list[list[Change]] = []
     group: list[Change] = []
     group_keys: set[str] = set()
     size = 0
@@ -79,7 +80,7 @@ def _split(changes: Sequence[Change]) -> Iterator[list[Change]]:
         keys = {change.key, *change.add, *change.drop}
         is_full = len(group) >= MAX_GROUP_CHANGES or size + len(change.body) > MAX_GROUP_BYTES
         if group and (is_full or keys & group_keys):
-            yield group
+            groups.append(group)
             group = []
             group_keys = set()
             size = 0
@@ -87,7 +88,8 @@ def _split(changes: Sequence[Change]) -> Iterator[list[Change]]:
         group_keys |= keys
         size += len(change.body)
     if group:
-        yield group
+        groups.append(group)
+    return groups
 
 
 def _is_refusal(error: StoreError) -> bool:
