@@ -8,7 +8,7 @@ can't complete without running. So one listing of the index replaces up to a tho
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Collection, Iterable
 from datetime import datetime, timedelta
 
 from attrs import define, field, frozen
@@ -23,6 +23,7 @@ from buquet.core.model import Batch, TaskStatus
 from buquet.errors import BuquetError
 from buquet.ledger.ledger import Ledger
 from buquet.store import PAGE
+from buquet.sweeper.state import SweepState
 
 MAX_BLOCKED_TO_REREAD_ALL = 20
 """With at most this many blocked batches, a sweep simply reads them all. That is cheaper than
@@ -62,12 +63,9 @@ class BlockedBatches:
     """Remembers the batches that can't make progress, so that sweeps need not read them again.
 
     It also remembers the batches that they depend on.
-
-    `is_unserved` tells whether an entry's tasks are paused, or have no live worker.
     """
 
     _ledger: Ledger
-    _is_unserved: Callable[[Entry], bool]
     _threads: int
     _by_key: dict[str, tuple[_Snapshot, dict[str, int]]] = field(factory=dict)
     """By entry key: the snapshot of a blocked batch, and a map from the id of each batch that
@@ -86,16 +84,17 @@ class BlockedBatches:
             self._by_key[own.entry.key] = own, unfinished
             self._listed_keys.add(own.entry.key)
 
-    def count_pending(self, entry: Entry, now: datetime) -> int | None:
+    def count_pending(self, entry: Entry, state: SweepState) -> int | None:
         """Return the remembered number of a blocked batch's tasks that are ready to start.
 
         Return None if the batch must be read.
         """
         if entry.key not in self._by_key or len(self._by_key) <= MAX_BLOCKED_TO_REREAD_ALL:
             return None
+        now = state.began_at
         own, _ = self._by_key[entry.key]
         self._listed_keys.add(entry.key)
-        is_blocked = entry.is_waiting or (own.is_trusted_at(now) and self._is_unserved(entry))
+        is_blocked = entry.is_waiting or (own.is_trusted_at(now) and state.is_unserved(entry))
         return own.pending if is_blocked and not entry.has_expired_at(now) else None
 
     def forget(self) -> None:
@@ -103,8 +102,9 @@ class BlockedBatches:
         self._by_key = {}
         self._awaited = {}
 
-    def forget_changed(self, now: datetime) -> None:
+    def forget_changed(self, state: SweepState) -> None:
         """Before a sweep, forget the batches that may have changed, or whose dependencies have."""
+        now = state.began_at
         self._by_key = {key: each for key, each in self._by_key.items() if key in self._listed_keys}
         self._listed_keys = set()
         if self._reviewed_at <= now < self._reviewed_at + DEPENDENCY_RECHECK_INTERVAL:
@@ -119,13 +119,13 @@ class BlockedBatches:
         blocked = [
             (own, others)
             for own, others in before.values()
-            if own.entry.is_waiting or self._is_unserved(own.entry)
+            if own.entry.is_waiting or state.is_unserved(own.entry)
         ]
         if not blocked:
             return
         ended = self._ended_since(since)
         ids = sorted({batch_id for _, others in blocked for batch_id in others} - ended)
-        self._awaited = self._refresh_snapshots([awaited[each] for each in ids], now)
+        self._awaited = self._refresh_snapshots([awaited[each] for each in ids], state)
         current = {(batch_id, each.unfinished) for batch_id, each in self._awaited.items()}
         self._by_key = {
             own.entry.key: (own, others)
@@ -147,7 +147,7 @@ class BlockedBatches:
         }
 
     def _refresh_snapshots(
-        self, awaited: Collection[_Snapshot], now: datetime
+        self, awaited: Collection[_Snapshot], state: SweepState
     ) -> dict[str, _Snapshot]:
         """Return current snapshots of the batches that others depend on, by batch id.
 
@@ -160,21 +160,21 @@ class BlockedBatches:
                 loaded = self._ledger.load(old.entry.batch_id)
             except BuquetError:  # the checks of its dependents report it
                 return None
-            return _Snapshot.of(loaded.batch, now) if loaded else None
+            return _Snapshot.of(loaded.batch, state.began_at) if loaded else None
 
-        provable = [old for old in awaited if self._would_entry_move_on_completion(old, now)]
+        provable = [old for old in awaited if self._would_entry_move_on_completion(old, state)]
         there = self._find_in_index(sorted(old.entry.key for old in provable))
         same = [each for each in awaited if each.entry.key in there]
         others = [each for each in awaited if each.entry.key not in there]
         fresh = act_on_each(read, others, threads=self._threads, name="sweep")
         return {each.entry.batch_id: each for each in (*same, *fresh) if each}
 
-    def _would_entry_move_on_completion(self, seen: _Snapshot, now: datetime) -> bool:
+    def _would_entry_move_on_completion(self, seen: _Snapshot, state: SweepState) -> bool:
         """Return whether a batch would lose its entry if one of its tasks completed."""
         entry = seen.entry
-        must_move = entry.is_waiting or entry.due > now.timestamp()
-        is_stuck = not must_move and entry.count == 1 and self._is_unserved(entry)
-        return seen.is_trusted_at(now) and (must_move or is_stuck)
+        must_move = entry.is_waiting or entry.due > state.began_at.timestamp()
+        is_stuck = not must_move and entry.count == 1 and state.is_unserved(entry)
+        return seen.is_trusted_at(state.began_at) and (must_move or is_stuck)
 
     def _find_in_index(self, wanted: list[str]) -> set[str]:
         """Return those of the sorted keys `wanted` that a listing of the index finds.

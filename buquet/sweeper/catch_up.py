@@ -43,7 +43,7 @@ SLOW_GROUP_SECONDS = 0.5
 would lock a SQLite file for seconds, which blocks submits."""
 
 
-class CatchUp:
+class BacklogCatchUp:
     """The catch-ups of one worker or sweeper.
 
     Args:
@@ -77,6 +77,10 @@ class CatchUp:
         """Return whether a catch-up that is under way covers an entry."""
         until = self._working_until
         return until is not None and entry.has_expired_at(until)
+
+    def has_tried(self, entry: Entry) -> bool:
+        """Return whether a finished catch-up has covered an entry."""
+        return entry.has_expired_at(self.done_until)
 
     def take_turn(self) -> bool:
         """Acquire or renew the lock. Return False if another process is catching up."""

@@ -10,7 +10,7 @@ import pytest
 from buquet import Limit, Queue, Sweeper, TaskStatus
 from buquet.clock import EPOCH
 from buquet.core import keys
-from buquet.sweeper.standalone import StandaloneSweeper
+from buquet.sweeper.sweeper import sweeper_for_command
 from tests.fleet.fleet import new_fleet
 from tests.simulation.engine import Process
 from tests.simulation.faults.planting import returns, with_altered
@@ -80,13 +80,13 @@ def command(fleet, act):
 
 
 def sweep(queue):
-    return StandaloneSweeper(queue).sweep_once()
+    return sweeper_for_command(queue).sweep_once()
 
 
 def sweeper(queue, seconds=5):
     stop = queue.store.clock.event()
     interval = timedelta(seconds=seconds)
-    StandaloneSweeper(queue, stop, interval).run(stop, interval=interval)
+    sweeper_for_command(queue, stop, interval).run(stop, interval=interval)
 
 
 def assert_each_ran_once(fleet, ids):
@@ -355,7 +355,7 @@ def test_a_full_sweep_reads_only_running_batches_again_after_its_wait(fleet):
     task_of_a_dead_worker(fleet)
     waiting_id = fleet.submit(0, "other")
     ended_id = fleet.queue.cancel(fleet.submit(0, "other")).id
-    reports = command(fleet, lambda queue: StandaloneSweeper(queue).sweep_once(full=True))
+    reports = command(fleet, lambda queue: sweeper_for_command(queue).sweep_once(full=True))
     fleet.run(10)
     requests = []
     fleet.cloud.fault = requests.append
@@ -394,7 +394,7 @@ def test_a_sweeper_keeps_its_interval_while_it_waits_for_a_heartbeat(fleet):
 def test_a_stop_ends_the_wait_for_a_heartbeat(fleet):
     task_of_a_dead_worker(fleet)
     stop = fleet.bucket.clock.event()
-    reports = command(fleet, lambda queue: StandaloneSweeper(queue, stop).sweep_once(stop=stop))
+    reports = command(fleet, lambda queue: sweeper_for_command(queue, stop).sweep_once(stop=stop))
     fleet.run(5)
 
     command(fleet, lambda _: stop.set())
@@ -480,7 +480,7 @@ PLANTED_FAULTS = [
     ),
     caught(
         "a worker whose lease was extended counts as recovered",
-        "sweeper.Sweeper._has_kept_its_tasks",
+        "sweeper.sweep.Sweep._has_kept_its_tasks",
         returns(False),
         test_a_sweep_returns_to_a_parked_batch_whose_lease_it_has_extended,
     ),

@@ -37,7 +37,6 @@ from buquet.core.index import INDEXED_STATUSES
 from buquet.core.records import ALL_TASK_TYPES
 from buquet.errors import HandlerOutdated, InvalidOptions, InvalidTransition, StoreError
 from buquet.store import Stored
-from buquet.sweeper.standalone import StandaloneSweeper
 from buquet.testing import Crash
 from tests.simulation import forgetting, resuming
 from tests.simulation.dependency_rules import DependencyRules
@@ -332,7 +331,10 @@ class Part:
         stop = self.store.clock.event()
         interval = timedelta(seconds=self.plan.poll)
         if self.plan.is_command:
-            sweeper = StandaloneSweeper(self.queue, stop, interval)
+            # Imported here, since `make compare` also loads this module with earlier releases.
+            from buquet.sweeper.sweeper import sweeper_for_command
+
+            sweeper = sweeper_for_command(self.queue, stop, interval)
         else:
             sweeper = Sweeper(self.queue, threads=1)
         sweeper.run(stop, interval=interval)

@@ -27,7 +27,7 @@ CONSTANTS = {
     "recheck": [
         "core.dependencies.DEPENDENCY_RECHECK_INTERVAL",
         "sweeper.blocked.DEPENDENCY_RECHECK_INTERVAL",
-        "sweeper.sweeper.DEPENDENCY_RECHECK_INTERVAL",
+        "sweeper.choosing.DEPENDENCY_RECHECK_INTERVAL",
         "worker.dependency_checks.DEPENDENCY_RECHECK_INTERVAL",
     ],
     "large payload": ["ledger.payloads.MAX_INLINE_BYTES"],

@@ -111,7 +111,7 @@ def test_renewing_keeps_good_seeds_replaces_others_and_names_what_is_not_found(
     good, bad = [seed for seed, found in enumerate(finds) if found], finds.index(False)
     faults = dict.fromkeys(["kept", "new", "stale"], FAULTS[name])
     faults["harmless"] = SimulatedFault(
-        "harmless", "sweeper.sweeper.OLDEST_BATCHES_READ_PER_SWEEP", 999, "G2", "progress"
+        "harmless", "sweeper.choosing.OLDEST_BATCHES_READ_PER_SWEEP", 999, "G2", "progress"
     )
     monkeypatch.setattr(seeds, "FAULTS", faults)
     monkeypatch.setattr(seeds, "TROUBLE", {"created"})

@@ -46,7 +46,7 @@ def shrink_pages(monkeypatch: pytest.MonkeyPatch) -> None:
         "client.query.candidates.PAGE": PAGE,
         "client.query.changes.PAGE": PAGE,
         "client.query.listed.PAGE": PAGE,
-        "sweeper.sweeper.OLDEST_BATCHES_READ_PER_SWEEP": PAGE,
+        "sweeper.choosing.OLDEST_BATCHES_READ_PER_SWEEP": PAGE,
         "worker.scheduler.finding.scans.PAGE": PAGE,
         "worker.scheduler.finding.scans.SHORT_PAGE_KEYS": PAGE // 10,
         "worker.scheduler.backlog.table.MAX_CANDIDATES": 5 * PAGE,

@@ -21,7 +21,7 @@ from buquet.process.exits import DONE, FAILED, INTERRUPTED
 from buquet.process.logs import log_to_stderr
 from buquet.process.service import LOOPBACK
 from buquet.process.stopping import stop_on_signal, stop_sweep_on_signal
-from buquet.sweeper.standalone import StandaloneSweeper
+from buquet.sweeper.sweeper import describe_unfinished, sweeper_for_command
 from buquet.worker.settings import DEFAULT_GRACE
 
 logger = logging.getLogger(__name__)
@@ -56,12 +56,12 @@ def sweep(
         if session.site and session.site.queue is queue:
             session.site.relay()
         with stop_sweep_on_signal(queue.store.clock) as stop, show.progress(None) as advance:
-            sweeping = StandaloneSweeper(queue, stop, on_progress=advance)
+            sweeping = sweeper_for_command(queue, stop, on_progress=advance)
             report = sweeping.sweep_once(full=full, stop=stop)
     counts = asdict(report, filter=lambda attribute, _: attribute.name not in ("backlog", "pruned"))
     document = {**counts, "backlog": backlog_as_json(report.backlog, "running", "late")}
     session.print_result(document, *(f"{name}: {number}" for name, number in counts.items()))
-    if note := sweeping.describe_unfinished(report):
+    if note := describe_unfinished(sweeping, report):
         show.note(note)
     if stop and stop.is_set():
         raise typer.Exit(INTERRUPTED)
@@ -103,7 +103,7 @@ def sweeper(
         log_to_stderr(debug=session.debug, level=level, log_format=log_format)
         exporter.serve(metrics_port, metrics_host)
         events = queue.inspector.start_counting_events()
-        sweeping = StandaloneSweeper(queue, stop, span)
+        sweeping = sweeper_for_command(queue, stop, span)
         logger.info("Sweeping every %s.", format_duration(span))
         site = session.site
         with site.relaying() if site and site.queue is queue else nullcontext():

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import logging
 from contextlib import closing
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 
 from buquet.client.queue import Queue
 from buquet.clock import Event
 from buquet.errors import BuquetError
-from buquet.sweeper import Sweeper, SweepReport
-from buquet.sweeper.catch_up import LOCK_LEASE, CatchUp
+from buquet.sweeper.catch_up import LOCK_LEASE, BacklogCatchUp
 from buquet.worker.dispatcher import Dispatcher
 from buquet.worker.run.expiry import REMOTE_STORE_EXPIRY_THREADS
 from buquet.worker.run.hook_threads import HookThreads
@@ -39,7 +38,7 @@ class CatchUpThread:
         hook_threads: HookThreads,
         stop: Event,
     ) -> None:
-        self.catch_up = CatchUp(
+        self.catch_up = BacklogCatchUp(
             queue, threads=REMOTE_STORE_EXPIRY_THREADS, by=worker_id, window=self._window
         )
         self._dispatcher = dispatcher
@@ -87,15 +86,3 @@ class CatchUpThread:
     def _window(self) -> int | None:
         with self._dispatcher.scheduling() as scheduler:
             return scheduler.congestion.window()
-
-
-class WorkerSweeper(Sweeper):
-    """A worker's sweeper, which passes an overdue backlog to the catch-up thread."""
-
-    def __init__(self, queue: Queue, thread: CatchUpThread, prune_after: timedelta | None) -> None:
-        super().__init__(queue, threads=1, prune_after=prune_after)
-        self._catch_up = thread.catch_up
-        self._catch_up_thread = thread
-
-    def _expire_backlog(self, _report: SweepReport, _ahead: timedelta, /) -> None:
-        self._catch_up_thread.request()

@@ -22,6 +22,7 @@ from buquet.ledger.compare_and_set import FALSE_CONFLICT
 from buquet.store.abilities import abilities_of
 from buquet.store.base import SqlStore
 from buquet.store.check import recheck_conditions
+from buquet.sweeper.sweeper import sweeper_for_worker
 from buquet.worker.claim.claimed_batch import ClaimContext, ClaimedBatches
 from buquet.worker.claim.claims import Claims
 from buquet.worker.claim.shared_limits import SharedLimits
@@ -37,7 +38,7 @@ from buquet.worker.registration import Registration, first_record
 from buquet.worker.report import RunReport
 from buquet.worker.run import hook_threads
 from buquet.worker.run.burst import Burst
-from buquet.worker.run.catch_up import CatchUpThread, WorkerSweeper
+from buquet.worker.run.catch_up import CatchUpThread
 from buquet.worker.run.crashes import recover_from_crashes
 from buquet.worker.run.expiry import Expiry
 from buquet.worker.run.hook_threads import HookThreads
@@ -291,7 +292,12 @@ class Run:
         start(Group.GUARDS, partial(self.heartbeat.run, self.claims), "heartbeat")
         start(Group.GUARDS, partial(self.pool.watchdog.run, hooks.warn_of_hung_hooks), "watchdog")
         if interval:
-            sweeper = WorkerSweeper(self._queue, self._catch_up, self._settings.prune_after)
+            sweeper = sweeper_for_worker(
+                self._queue,
+                catch_up=self._catch_up.catch_up,
+                request_catch_up=self._catch_up.request,
+                prune_after=self._settings.prune_after,
+            )
             sweep = partial(sweeper.run, self._stop_sweeps, interval=interval)
             start(Group.SWEEPS, sweep, "sweeper")
             start(Group.SWEEPS, self._expiry.run, "expiry")

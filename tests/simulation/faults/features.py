@@ -297,9 +297,9 @@ def _(find, blocked, wanted):
     return find(blocked, wanted) | set(wanted)
 
 
-@wrap("recheck", "sweeps skip waiting tasks", "sweeper.Sweeper._is_worth_a_visit")
-def _(is_worth_a_visit, sweeper, found, place, now):
-    return is_worth_a_visit(sweeper, found._replace(modified=now), place, now)
+@wrap("recheck", "sweeps skip waiting tasks", "sweeper.choosing._is_worth_a_visit")
+def _(is_worth_a_visit, state, memory, found, place):
+    return is_worth_a_visit(state, memory, found._replace(modified=state.began_at), place)
 
 
 @wrap(
@@ -321,8 +321,8 @@ add("recheck", "a sweep overlooks ended keys", f"{BLOCKED}._ended_since", return
 add(
     "recheck",
     "a sweep trusts the index after a crash",
-    "sweeper.Sweeper._recover_from_dead_workers",
-    with_altered("_blocked.forget", skip),
+    "sweeper.sweep.Sweep._recover_from_dead_workers",
+    with_altered("_memory.blocked.forget", skip),
 )
 
 

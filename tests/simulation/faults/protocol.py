@@ -282,7 +282,7 @@ add("outage", "one heartbeat ends all extensions", "worker.heartbeat.MAX_EXTENDI
 add(
     "outage",
     "a sweeper takes a worker for dead at first sight",
-    "sweeper.standalone.StandaloneSweeper._extend_lease",
+    "sweeper.lease_wait.LeaseWait._extend_lease",
     returns(EPOCH),
 )
 
@@ -471,15 +471,14 @@ add(
 # --- sweeps
 
 
-@wrap("G7", "each sweep reads every batch", "sweeper.Sweeper._visit_due")
-def _(visit_due, sweeper, report, ahead, *, full):
-    ready = visit_due(sweeper, report, ahead, full=full)
+@wrap("G7", "each sweep reads every batch", "sweeper.sweep.Sweep.run")
+def _(run, sweep, *, full, **options):
+    run(sweep, full=full, **options)
     if not full:
-        report.add(repair_index(sweeper._ledger))
-    return ready
+        sweep._state.report.add(repair_index(sweep._state.ledger))
 
 
-add("G6", "a sweep looks into nothing", "sweeper.Sweeper._is_worth_a_visit", returns(False))
+add("G6", "a sweep looks into nothing", "sweeper.choosing._is_worth_a_visit", returns(False))
 
 
 # --- submits

@@ -15,7 +15,7 @@ from buquet.contrib.django.outbox.backlog import Backlog
 from buquet.contrib.django.site import get_queue
 from buquet.process.exits import INTERRUPTED, exit_watchdog
 from buquet.process.stopping import stop_sweep_on_signal
-from buquet.sweeper.standalone import StandaloneSweeper
+from buquet.sweeper.sweeper import describe_unfinished, sweeper_for_command
 from buquet.testing.sandbox import is_test_run
 
 
@@ -44,12 +44,12 @@ class Command(QueueCommand):
         shows_progress = self._called_from_command_line and options["verbosity"]
         progress = show.progress(None) if shows_progress else nullcontext()
         with stop_sweep_on_signal(queue.store.clock) as stop, progress as advance:
-            sweeper = StandaloneSweeper(queue, stop, on_progress=advance)
+            sweeper = sweeper_for_command(queue, stop, on_progress=advance)
             report = sweeper.sweep_once(full=options["full"], stop=stop)
         self.report(
             asdict(report, filter=lambda attribute, _: attribute.name not in ("backlog", "pruned"))
         )
-        note = sweeper.describe_unfinished(report)
+        note = describe_unfinished(sweeper, report)
         if stop and stop.is_set():
             raise CommandError(note, returncode=INTERRUPTED)
         if note and options["verbosity"]:
