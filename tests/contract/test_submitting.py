@@ -223,7 +223,7 @@ def test_every_option_of_a_submit_works_on_commit(app):
     app.deploy(site={"unique": True})
     step, later = app.queue.submit("step"), datetime.now() + 2 * HOUR  # noqa: DTZ005 -- local time
     cases = [
-        OPTION_EXAMPLES,  # one that is not JSON needs converters in contrib/django/outbox/table.py
+        OPTION_EXAMPLES,  # one that is not JSON needs converters in buquet/outbox/rows.py
         {"delay": HOUR, "ttl": 60, "timeout_seconds": HOUR, "max_reschedules": 2},
         {"forget_input": "ended"},
         {"delay": 0, "ttl_seconds": Decimal(60), "unique": True, "unique_for": timedelta(0)},

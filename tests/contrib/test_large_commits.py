@@ -31,10 +31,12 @@ from buquet.client import on_commit, slow_start
 from buquet.client.on_commit import MAX_CALLS_IN_ORDER, MAX_CALLS_UNDER_WAY
 from buquet.contrib import sqlalchemy
 from buquet.contrib.django import callbacks, compat, get_queue, queues, submit_on_commit
-from buquet.contrib.django.outbox import backlog, commit, table
+from buquet.contrib.django.outbox import table
+from buquet.contrib.django.outbox.relay import backlog_of, loggers
 from buquet.errors import StoreUnclear
 from buquet.handlers.options import OnConflict
 from buquet.ledger.payloads import MAX_INLINE_BYTES
+from buquet.outbox import commit
 from buquet.store.base import REQUIRED_MEMBERS
 from buquet.store.bucket import CLOCK_PROBE_KEY
 from tests.contrib.buckets import ALIASES, WatchedBucket, new_buckets, number_in
@@ -818,7 +820,7 @@ def test_the_outbox_keeps_the_rest_of_a_commit_when_the_store_fails(site, caplog
 def test_rows_left_for_lack_of_time_are_not_blamed_on_the_store(site, clock, monkeypatch, caplog):
     monkeypatch.setattr(commit, "_clock", clock)
     monkeypatch.setattr(slow_start, "MAX_FAST_SECONDS", 60)  # scaled like the time limit
-    caplog.set_level(logging.INFO, commit.logger.name)
+    caplog.set_level(logging.INFO, loggers.commit.name)
 
     def receive(**_):  # the caller's own work counts too, or nothing would bound a request
         clock.advance(seconds=1.5)
@@ -829,5 +831,5 @@ def test_rows_left_for_lack_of_time_are_not_blamed_on_the_store(site, clock, mon
     assert 70 - 40 - MAX_CALLS_UNDER_WAY <= table.rows("default").count() <= 70 - 40
     [record] = caplog.records
     assert (record.levelname, "store" in record.message) == ("INFO", False)
-    backlog.Backlog(get_queue()).relay()
+    backlog_of(get_queue()).relay()
     assert stored_numbers() == list(range(70))

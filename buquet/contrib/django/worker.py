@@ -32,13 +32,15 @@ from buquet.contrib.django.connections import (
 )
 from buquet.contrib.django.loading import load_site, try_to_import_tasks
 from buquet.contrib.django.outbox import table
-from buquet.contrib.django.outbox.backlog import Backlog
+from buquet.contrib.django.outbox.relay import all_relays
 from buquet.contrib.django.queues import DEFAULT_ALIAS, have_same_store
 from buquet.contrib.django.site import HAS_DJANGO_TASKS, get_queue, tasks, usable_backends
 from buquet.core.calls import DJANGO_PREFIX
 from buquet.core.iterables import as_tuple
 from buquet.errors import ConfigurationError
 from buquet.handlers.handler import Handler
+from buquet.outbox.relay import Relay
+from buquet.outbox.worker import RelayingWorker
 from buquet.testing.sandbox import add_worker_per_test, require_store_of_test
 from buquet.worker import RunReport, TaskContext, Worker
 from buquet.worker.execute.processes import importing
@@ -121,40 +123,21 @@ def _make_site_worker(
     return worker
 
 
-class SiteWorker(Worker):
-    """A worker that also submits the tasks that are left in the site's outbox.
+class SiteWorker(RelayingWorker):
+    """A worker that checks the site's databases and store when it starts."""
 
-    This is not done in a startup hook, because those hooks also run in each child process of
-    isolated handlers.
-    """
-
-    _outbox_backlog: Backlog | None = None
+    def _relays(self) -> list[Relay]:
+        return all_relays()
 
     def _run_until(self, ends_at: float, *, burst: bool) -> RunReport:
-        """Run tasks as `Worker.run` does, and meanwhile submit the rows in the outbox."""
         threads = count_user_threads(self.settings, burst=burst)  # the settings are final only now
         if table.is_installed():
             threads += 1  # which relays the outbox
         warn_of_unfit_databases(threads)
         if warning := default_store.warning_about(self.queue):
             logger.warning("%s", warning)
-        self._outbox_backlog = backlog = Backlog(self.queue, ends_at=ends_at)
-        if burst:
-            backlog.relay()
-        with backlog.relaying(), hints.using_program(hints.DJANGO_PROGRAM):
+        with hints.using_program(hints.DJANGO_PROGRAM):
             return super()._run_until(ends_at, burst=burst)
-
-    def drain(self, **options: Any) -> RunReport:
-        """Submit the rows in the outbox, then run the due tasks as `Worker.drain` does."""
-        if self.queue.immediate is None:  # a row at a time, so tests see the order of their calls
-            Backlog(self.queue, rows_per_round=1).relay()
-        return super().drain(**options)
-
-    def stop(self, *, at_once: bool = False, wait: bool = False) -> None:
-        """Stop submitting outbox rows, and stop the worker as `Worker.stop` does."""
-        if self._outbox_backlog:
-            self._outbox_backlog.stopping.set()
-        super().stop(at_once=at_once, wait=wait)
 
 
 class _WorkerRegistry(Registry):

@@ -11,8 +11,9 @@ from django.test import TestCase, override_settings
 from buquet import UnknownDependency
 from buquet.contrib.django import compat, get_queue, on_commit, submit_on_commit
 from buquet.contrib.django.backend import BuquetBackend
-from buquet.contrib.django.outbox import commit, table
+from buquet.contrib.django.outbox import table
 from buquet.contrib.django.worker import make_worker
+from buquet.outbox import commit
 from tests.contrib.django.project.outbox import outbox_installed
 from tests.contrib.django.project.settings import BACKEND
 from tests.contrib.django.project.shop.tasks import add

@@ -24,11 +24,13 @@ from django.test import TestCase, override_settings
 
 from buquet import RetryPolicy, StoreUnavailable, UnknownDependency, Worker
 from buquet.contrib.django import compat, get_queue, on_commit, submit_on_commit
-from buquet.contrib.django.outbox import backlog, commit, table, threads
-from buquet.contrib.django.outbox.relay import MAX_RECEIPTS_PER_BATCH, Relay
+from buquet.contrib.django.outbox import table
+from buquet.contrib.django.outbox.relay import backlog_of, relay_of
 from buquet.contrib.django.worker import make_worker
 from buquet.contrib.otel import instrument
 from buquet.core import keys
+from buquet.outbox import backlog, commit, threads
+from buquet.outbox.receipts import MAX_RECEIPTS_PER_BATCH
 from tests.contrib.django.project.outbox import outbox_installed
 from tests.contrib.django.project.settings import BACKEND
 from tests.contrib.django.project.shop.tasks import add, thumbnail
@@ -481,7 +483,7 @@ def test_a_running_worker_relays(site, monkeypatch):
 
 
 def test_a_relay_logs_an_outage_once(site, caplog):
-    relay = backlog.Backlog(get_queue())
+    relay = backlog_of(get_queue())
     with store_down():
         site.submit(1)
         caplog.clear()
@@ -526,7 +528,7 @@ def test_a_database_that_hangs_holds_up_no_other(site, monkeypatch, caplog):
         assert "database 'hangs': It did not answer" in caplog.text
         assert "Could not read database 'hangs'" in command("buquet", "doctor")
         monkeypatch.setattr(commit, "MAX_SUBMIT_WAIT_SECONDS", 0)
-        with backlog.Backlog(get_queue()).relaying():
+        with backlog_of(get_queue()).relaying():
             site.submit(3)
             wait_until(lambda: inputs() == [1, 2, 3])
 
@@ -600,7 +602,7 @@ def test_four_relays_share_the_rows(site, moto, monkeypatch):
 
         def relay(_):
             four.wait(60)
-            backlog.Backlog(get_queue()).relay()
+            backlog_of(get_queue()).relay()
             connections.close_all()
 
         with patch.object(URLLib3Session, "send", send), ThreadPoolExecutor(4) as pool:
@@ -637,7 +639,7 @@ def test_a_debounce_ends_with_the_last_input(site, later):
     for number in range(later):
         site.submit(number + 1, **DEBOUNCE)
 
-    Relay(site.database).submit(of_stalled_relay)
+    relay_of(site.database).submit(of_stalled_relay)
 
     assert (site.rows.count(), inputs()) == (0, [later])
 
@@ -647,7 +649,7 @@ import os
 from django.core.management import call_command
 from django.db import connection, transaction
 from buquet.contrib.django import submit_on_commit
-from buquet.contrib.django.outbox import backlog
+from buquet.outbox import backlog
 
 backlog.CLAIMED_ROW_TAKEOVER_SECONDS = 0
 
@@ -761,7 +763,7 @@ def test_a_backlog_drains_in_bounded_memory(site, monkeypatch):
 
     measure(None)
     get_queue().ledger.observers.append(measure)
-    backlog.Backlog(get_queue()).relay()
+    backlog_of(get_queue()).relay()
 
     assert (site.rows.count(), next(numbers)) == (0, size + 1)
     assert max(blocks) - blocks[0] < 10_000  # a row that is kept takes about ten
@@ -802,7 +804,7 @@ def test_conflicting_row_is_relayed_later_unless_it_has_idempotency_key(site, cl
         site.submit(2, **{key: "key"})
         finish_tasks()
         clock.advance(days=2)
-        backlog.Backlog(get_queue()).relay()
+        backlog_of(get_queue()).relay()
         sweep()
 
         assert (inputs(), site.rows.count()) == (stored, 2 - len(stored))

@@ -19,7 +19,7 @@ from buquet.client.queue import Queue
 from buquet.contrib.django import default_store
 from buquet.contrib.django.loading import has_run_checks, load_site
 from buquet.contrib.django.outbox import table
-from buquet.contrib.django.outbox.backlog import Backlog
+from buquet.contrib.django.outbox.relay import backlog_of
 from buquet.contrib.django.queues import DEFAULT_ALIAS, open_queue
 from buquet.contrib.django.site import get_queue
 from buquet.contrib.django.worker import make_worker
@@ -126,7 +126,7 @@ def submit_outbox_before_prune(queue: Queue) -> None:
     """
     if table.databases():
         load_site()
-        Backlog(queue).relay()
+        backlog_of(queue).relay()
 
 
 def as_argparse_type(parse: Callable[[str], Any]) -> Callable[[str], Any]:

@@ -1,32 +1,32 @@
-"""Finds the outbox in a site's databases, and converts between tasks and its rows."""
+"""Finds the outbox in a site's databases, and runs its queries."""
+
+# ruff: noqa: D102 -- `Table` documents its methods
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable
-from contextlib import suppress
-from datetime import datetime, timedelta
+from concurrent.futures import Future
+from contextlib import AbstractContextManager, suppress
+from contextvars import Context
+from datetime import datetime
 from functools import partial
-from secrets import token_hex
-from typing import Any
+from typing import Any, TypeVar, cast
 
-from attrs import asdict
 from django.apps import apps
 from django.conf import settings
-from django.db import DatabaseError, OperationalError, connections, router, transaction
+from django.db import DatabaseError, Error, OperationalError, connections, router, transaction
+from django.db.models import Count, Q
 from django.utils import timezone
 
-from buquet.client.intake import Intake
-from buquet.client.submit import unique
 from buquet.client.submit.build import Item
-from buquet.contrib.django.outbox import threads
-from buquet.core import defaults, id_runs
-from buquet.core.retry import RetryPolicy
-from buquet.handlers import resolve
+from buquet.concurrency.threads import call_in_thread
+from buquet.contrib.django.connections import ensuring_usable_connections
+from buquet.outbox.rows import encode
+from buquet.outbox.table import TABLE_NAME, Condition, Table
 
-TABLE_NAME = "buquet_outbox"
-"""The label of the outbox app, and the name of its table."""
+T = TypeVar("T")
 
+APP_LABEL = "buquet_outbox"
 APP_MODULE = "buquet.contrib.django.outbox"
 
 PER_TENANT_WARNING = (
@@ -34,20 +34,6 @@ PER_TENANT_WARNING = (
     f"can lose tasks. List {APP_MODULE} in SHARED_APPS only, and drop each tenant's "
     f"table {TABLE_NAME}."
 )
-
-_DATETIME_CONVERTERS = (datetime.isoformat, datetime.fromisoformat)
-_TIMEDELTA_CONVERTERS = (timedelta.total_seconds, lambda seconds: timedelta(seconds=seconds))
-_JSON_CONVERTERS_BY_OPTION: dict[str, tuple[Callable[[Any], Any], Callable[[Any], Any]]] = {
-    "schedule_at": _DATETIME_CONVERTERS,
-    "expires_at": _DATETIME_CONVERTERS,
-    "unique_for": _TIMEDELTA_CONVERTERS,
-    "idempotency_ttl": _TIMEDELTA_CONVERTERS,
-    "retry_policy": (asdict, lambda fields: RetryPolicy(**fields)),
-    "queue_name": ("".join, resolve.StoredQueueName),
-    "depends_on": (str, resolve.PackedDependencies),
-    "headers": (dict, dict),
-}
-"""The encoder and decoder of each option that is not JSON."""
 
 _databases_with_table: set[tuple[str, str]] = set()
 
@@ -71,7 +57,7 @@ def should_have_outbox(database: str) -> bool:
     if connections.settings[database]["ENGINE"] == "django.db.backends.dummy":
         return False
     is_allowed = partial(_router_allows, database)
-    return is_allowed() or threads.start_outside_of_request(is_allowed).result()
+    return is_allowed() or _start_outside_of_request(is_allowed).result()
 
 
 def _router_allows(database: str) -> bool:
@@ -111,76 +97,75 @@ def missing_table_warning(database: str) -> str:
 
 def rows(database: str) -> Any:
     """Return a queryset of a database's outbox rows, oldest first."""
-    return apps.get_model(TABLE_NAME, "Row").objects.using(database).order_by("pk")
+    return apps.get_model(APP_LABEL, "Row").objects.using(database).order_by("pk")
 
 
-def write(database: str, backend: str, item: Item, now: datetime) -> Any:
-    """Save a task as an outbox row, and return the row.
-
-    A delay or a ttl is saved as an absolute time. Like all changes of outbox rows, this sends no
-    Django model signal.
-    """
-    terms = resolve.terms(item.options, now)
-    key = unique.key_of(item)
-    is_scheduled = item.options.get("schedule_at") is not None or terms.available_at > now
-    resolved: Any = {
-        "schedule_at": terms.available_at if is_scheduled else None,
-        "expires_at": terms.expires_at,
-        "timeout_seconds": terms.timeout_seconds,
-        "unique_for": key.remembered_for,
-        "idempotency_ttl": None,
-    }
-    written: dict[str, Any] = dict(resolve.merged(item.options, resolved))
-    written |= {
-        name: to_json(written[name])
-        for name, (to_json, _) in _JSON_CONVERTERS_BY_OPTION.items()
-        if written.get(name) is not None
-    }
-    # Version 0.5 can't relay a row that has these options.
-    if not item.queue_name:
-        written.pop("queue_name", None)
-    if not terms.forget_input:
-        written.pop("forget_input", None)
-    call = {"type": item.declared_type, "input": item.input, "note": item.note, "options": written}
-    receipt = token_hex(8)
-    row = rows(database).model(
-        created_at=timezone.now(),
-        backend=backend,
-        name=item.name,
-        batch_id=key.batch_id,
-        call=json.dumps(call | {"receipt": receipt}),
-    )
+def write(database: str, backend: str, item: Item, now: datetime) -> int:
+    """Save a task as an outbox row, and return the row's id."""
+    values, receipt = encode(item, now)
+    row = rows(database).model(created_at=timezone.now(), backend=backend, **values)
     rows(database).bulk_create([row])
-    # MySQL does not return the primary key.
-    return row if row.pk else rows(database).get(batch_id=key.batch_id, call__contains=receipt)
+    if not row.pk:  # MySQL does not return the primary key
+        row = rows(database).get(batch_id=row.batch_id, call__contains=receipt)
+    return int(row.pk)
 
 
-def delete(database: str, pk: int) -> bool:
-    """Delete a row, and return whether it was still there.
+class DjangoTable(Table):
+    """The outbox table of one of a site's databases. Its changes send no model signals."""
 
-    Rows are only ever changed by id. With any other condition, MariaDB waits for the open
-    transactions whose rows it meets.
-    """
-    with connections[database].cursor() as cursor:
-        cursor.execute(f"DELETE FROM {TABLE_NAME} WHERE id = %s", [pk])  # noqa: S608 -- a constant
-        return bool(cursor.rowcount)
+    sweep_command = "manage.py buquet sweep --backend {backend}"
+    errors = (Error,)
+
+    def __init__(self, database: str) -> None:
+        self.database = database
+        self.sql_shell = f"manage.py dbshell --database {database}"
+
+    def where(self, **lookups: Any) -> Condition:
+        return Q(**lookups)
+
+    def select(self, condition: Condition, *columns: str, limit: int | None = None) -> list[Any]:
+        return list(rows(self.database).filter(condition).values_list(*columns, named=True)[:limit])
+
+    def count_by_backend(self, condition: Condition) -> dict[str, int]:
+        matching = rows(self.database).filter(condition)
+        return dict(matching.order_by("backend").values_list("backend").annotate(Count("pk")))
+
+    def update(self, condition: Condition, **values: Any) -> bool:
+        return bool(rows(self.database).filter(condition).update(**values))
+
+    def delete(self, row_id: int) -> bool:
+        with connections[self.database].cursor() as cursor:
+            cursor.execute(f"DELETE FROM {TABLE_NAME} WHERE id = %s", [row_id])  # noqa: S608 -- a constant
+            return bool(cursor.rowcount)
+
+    def now(self) -> datetime:
+        return cast(datetime, timezone.now())
+
+    def is_in_transaction(self) -> bool:
+        return bool(connections[self.database].in_atomic_block)
+
+    def needs_callers_thread(self) -> bool:
+        connection = connections[self.database]
+        is_in_memory = connection.vendor == "sqlite" and connection.is_in_memory_db()
+        return is_in_memory or self.is_in_transaction()
+
+    def is_bypassed(self) -> bool:
+        return not exists(self.database)
+
+    def call_in_thread(self, query: Callable[[], T]) -> Future[T]:
+        return _start_outside_of_request(query)
+
+    def polling(self) -> AbstractContextManager[object]:
+        return ensuring_usable_connections()
 
 
-def dependencies(row: Any) -> set[str]:
-    """Return the batches that a row's task depends on."""
-    with suppress(Exception):  # the submit of a damaged row reports it
-        return set(id_runs.by_batch(json.loads(row.call)["options"].get("depends_on") or ""))
-    return set()
+def _start_outside_of_request(function: Callable[[], T]) -> Future[T]:
+    """Call a function in a thread, with new connections and without the caller's context."""
 
+    def run() -> T:
+        try:
+            return function()
+        finally:
+            connections.close_all()
 
-def read(row: Any, intake: Intake) -> tuple[Item, str]:
-    """Return the task in an outbox row, and the row's receipt: a token that detects repeats."""
-    call = json.loads(row.call)
-    options = call["options"]
-    options |= {
-        name: from_json(options[name])
-        for name, (_, from_json) in _JSON_CONVERTERS_BY_OPTION.items()
-        if options.get(name) is not None
-    }
-    input = defaults.with_flags_from_note(call["input"], call["note"])
-    return intake.item(call["type"], input, options), call["receipt"]
+    return call_in_thread(Context().run, run, name="outbox")

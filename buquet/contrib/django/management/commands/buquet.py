@@ -19,7 +19,7 @@ from buquet.cli.session import Call, Site, within
 from buquet.contrib.django import default_store
 from buquet.contrib.django.loading import load_site
 from buquet.contrib.django.management import base
-from buquet.contrib.django.outbox.backlog import Backlog, doctor_checks
+from buquet.contrib.django.outbox.relay import backlog_of, doctor_checks
 from buquet.contrib.django.queues import have_same_store
 from buquet.contrib.django.site import HAS_DJANGO_TASKS, get_queue
 from buquet.errors import InvalidOptions
@@ -80,8 +80,8 @@ class Command(base.QueueCommand):
             import_tasks=load_site,
             set_environment=lambda: base.set_worker_environment(given),
             hooks=lambda: base.worker_for_sweep_hooks(given["backend"]),
-            relay=lambda: Backlog(queue).relay(retry_now=True),
-            relaying=lambda: Backlog(queue).relaying(),
+            relay=lambda: backlog_of(queue).relay(retry_now=True),
+            relaying=lambda: backlog_of(queue).relaying(),
             checks=lambda: chain(default_store.doctor_checks(queue), doctor_checks()),
             # A file of tasks repeats their types, and a failed import is slow.
             stored_call=partial(_stored_call, given["backend"], cache(_find_django_task)),

@@ -11,7 +11,7 @@ from django.core.management.base import CommandError, CommandParser
 from buquet.cli.output import show
 from buquet.contrib.django.loading import load_site
 from buquet.contrib.django.management.base import QueueCommand, worker_for_sweep_hooks
-from buquet.contrib.django.outbox.backlog import Backlog
+from buquet.contrib.django.outbox.relay import backlog_of
 from buquet.contrib.django.site import get_queue
 from buquet.process.exits import INTERRUPTED, exit_watchdog
 from buquet.process.stopping import stop_sweep_on_signal
@@ -38,7 +38,7 @@ class Command(QueueCommand):
         load_site()  # the sweep calls the site's hooks
         _kept = worker_for_sweep_hooks(options["backend"])
         queue = get_queue(options["backend"])
-        Backlog(queue).relay(retry_now=True)
+        backlog_of(queue).relay(retry_now=True)
         if self._called_from_command_line and not is_test_run():
             exit_watchdog.start()
         shows_progress = self._called_from_command_line and options["verbosity"]

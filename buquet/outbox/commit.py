@@ -1,4 +1,4 @@
-"""Writes a call to the outbox, and submits its row after the commit, within a time limit."""
+"""Submits the outbox row of a call after the commit, within a time limit."""
 
 from __future__ import annotations
 
@@ -9,22 +9,19 @@ from contextlib import contextmanager, nullcontext
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
-from attrs import define
-from django.db import connections
+from attrs import define, evolve
 
 from buquet.client.on_commit import Finish, batch_ids_of
 from buquet.client.queue import Queue
-from buquet.client.submit import slow_loops
+from buquet.client.submit import slow_loops, unique
 from buquet.client.submit.build import Item
 from buquet.clock import SystemClock
-from buquet.contrib.django.outbox import table, threads
-from buquet.contrib.django.outbox.relay import Relay, is_outage
-from buquet.contrib.django.site import get_queue
 from buquet.core.transitions import Facts
 from buquet.errors import StoreUnavailable
+from buquet.outbox import threads
+from buquet.outbox.relay import Relay
+from buquet.outbox.rows import Row
 from buquet.store.names import url_of
-
-logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
@@ -36,24 +33,26 @@ _transaction_by_connection: WeakKeyDictionary[Any, _Transaction] = WeakKeyDictio
 """The latest transaction of each connection."""
 
 
-def add_to_outbox(database: str, backend: str, item: Item) -> OutboxCall:
-    """Write a task to the outbox, and return the call that submits its row."""
-    connection = connections[database]
-    queue = get_queue(backend)
-    now = queue.store.clock.now()  # the store's own time may take a request
-    row = table.write(database, backend, item, now)
+def call_for_row(
+    relay: Relay, item: Item, *, row_id: int, backend: str, connection: object, raises: bool = False
+) -> OutboxCall:
+    """Return the call that submits a new row once the transaction of `connection` is committed.
+
+    With `raises`, the call raises a refusal instead of keeping the row.
+    """
     current = _transaction_by_connection.get(connection)
     if current is None or current.is_committed:
-        current = _transaction_by_connection[connection] = _Transaction(database)
+        current = _transaction_by_connection[connection] = _Transaction()
     return OutboxCall(
-        queue=queue,
+        queue=relay.queue_of(backend),
         batch_ids=batch_ids_of(item),
         size=item.size,
+        relay=relay,
         transaction=current,
         backend=backend,
-        batch_id=row.batch_id,
-        pk=row.pk,
-        raises=not connection.in_atomic_block,
+        batch_id=unique.key_of(item).batch_id,
+        row_id=row_id,
+        raises=raises,
     )
 
 
@@ -64,34 +63,35 @@ class OutboxCall:
     queue: Queue
     batch_ids: frozenset[str]
     size: int
+    _relay: Relay
     _transaction: _Transaction
     _backend: str
     _batch_id: str
-    _pk: int
+    _row_id: int
     _raises: bool
 
     def store(self) -> None:
         """Submit the row, after any earlier rows with the same unique key."""
-        queue = get_queue(self._backend)  # a test may have changed the settings since the call
+        queue = self._relay.queue_of(self._backend)  # a test may have changed its settings
         has_no_workers = queue.immediate or url_of(queue.store) == "memory:"
-        relay = Relay(self._transaction.database) if has_no_workers else self._transaction.relay()
+        relay = self._relay if has_no_workers else self._relay_with_time_limit()
         task = None
         with queue.immediate.deferring_runs() if queue.immediate else nullcontext():
-            with self._transaction.leaving_rows(self._backend):
+            with self._leaving_rows():
                 for row in self._rows():
                     started_at = queue.store.clock.monotonic()
-                    task = relay.submit(row, raises=self._raises and row.pk == self._pk)
+                    task = relay.submit(row, raises=self._raises and row.id == self._row_id)
                     slow_loops.note_submit(queue.store, row.name, started_at)
             if task and queue.immediate:
                 queue.immediate.run([task])
 
     def start(self, read_facts: Callable[[], Facts]) -> Finish:
         """Submit any earlier rows with the same unique key, and start to submit this row."""
-        relay = self._transaction.relay()
+        relay = self._relay_with_time_limit()
         finish_submit = None
-        with self._transaction.leaving_rows(self._backend):
+        with self._leaving_rows():
             for row in self._rows():
-                if row.pk == self._pk:
+                if row.id == self._row_id:
                     facts = self._transaction.start(read_facts)()  # it may take a request
                     finish_submit = relay.start_submit(row, facts=facts)
                 else:
@@ -99,22 +99,39 @@ class OutboxCall:
 
         def finish() -> None:
             if finish_submit:
-                with self._transaction.leaving_rows(self._backend):
+                with self._leaving_rows():
                     finish_submit()
 
         return finish
 
-    def _rows(self) -> Iterator[Any]:
+    def _rows(self) -> Iterator[Row]:
         """Yield the waiting rows with this call's unique key, up to its own."""
         if self._backend in self._transaction.abandoned_backends:
             return
-        database = self._transaction.database
-        rows = table.rows(database).filter(backend=self._backend, batch_id=self._batch_id, error="")
-        # In a TestCase, rows whose callbacks were not run count as uncommitted.
-        first = self._pk if connections[database].in_atomic_block else 0
-        for pk in rows.filter(pk__range=(first, self._pk)).values_list("pk", flat=True):
-            if row := rows.filter(pk=pk).first():  # read singly, since inputs may be large
+        table = self._relay.table
+        waiting = table.where(backend=self._backend, batch_id=self._batch_id, error="")
+        # In a test's transaction, rows whose calls were not stored count as uncommitted.
+        first = self._row_id if table.is_in_transaction() else 0
+        for row_id in table.ids(waiting & table.where(id__gte=first, id__lte=self._row_id)):
+            if row := table.get(waiting, row_id):
                 yield row
+
+    def _relay_with_time_limit(self) -> Relay:
+        timeout = MAX_SUBMIT_WAIT_SECONDS / 2
+        return evolve(self._relay, start=self._transaction.start, query_timeout_seconds=timeout)
+
+    @contextmanager
+    def _leaving_rows(self) -> Iterator[None]:
+        """Surround a submit after the commit. In an outage, leave a backend's rows to a worker."""
+        self._transaction.is_committed = True
+        try:
+            yield
+        except Exception as error:
+            if not self._relay.is_outage(error):
+                raise
+            if self._backend not in self._transaction.abandoned_backends:
+                _log_left_rows(self._relay.loggers.commit, error)
+            self._transaction.abandoned_backends.add(self._backend)
 
 
 class _OutOfTime(StoreUnavailable):
@@ -124,18 +141,13 @@ class _OutOfTime(StoreUnavailable):
 class _Transaction:
     """The time limit that a transaction's rows share. It runs while any submit is under way."""
 
-    def __init__(self, database: str) -> None:
-        self.database = database
+    def __init__(self) -> None:
         self.is_committed = False
         self.abandoned_backends: set[str] = set()
         """The backends whose remaining rows are left to a worker."""
         self._seconds_left = MAX_SUBMIT_WAIT_SECONDS
         self._counted_until = 0.0
         self._under_way_count = 0
-
-    def relay(self) -> Relay:
-        """Return a relay that keeps to the time limit."""
-        return Relay(self.database, self.start, MAX_SUBMIT_WAIT_SECONDS / 2)
 
     def start(self, store_call: Callable[[], T]) -> Callable[[], T]:
         """Call the store in a thread. Return a function that waits for it while there is time."""
@@ -167,21 +179,8 @@ class _Transaction:
         self._counted_until = now
         return now
 
-    @contextmanager
-    def leaving_rows(self, backend: str) -> Iterator[None]:
-        """Surround a submit after the commit. In an outage, leave a backend's rows to a worker."""
-        self.is_committed = True
-        try:
-            yield
-        except Exception as error:
-            if not is_outage(error):
-                raise
-            if backend not in self.abandoned_backends:
-                _log_left_rows(error)
-            self.abandoned_backends.add(backend)
 
-
-def _log_left_rows(error: Exception) -> None:
+def _log_left_rows(logger: logging.Logger, error: Exception) -> None:
     if isinstance(error, _OutOfTime):
         logger.info(
             "A commit has more tasks than it can submit in %g seconds. The rest stay in the "

@@ -1,0 +1,252 @@
+"""Submits the outbox rows that were not submitted at their commit.
+
+Several processes may do so at once. Each claims a row by setting its `retry_at`, which is otherwise
+unused in a row without an error. A claim only avoids duplicate requests. What keeps a task from
+being stored twice is the row's receipt, a random token that is stored with the task. So processes
+that ignore claims, as those of version 0.3 do, are harmless.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from datetime import datetime
+from functools import partial
+
+from attrs import evolve
+
+from buquet.client.queue import Queue
+from buquet.clock import SystemClock
+from buquet.core import texts
+from buquet.outbox import threads
+from buquet.outbox.relay import Relay
+from buquet.outbox.rows import Row, dependencies
+from buquet.outbox.table import Condition, Table
+from buquet.store.names import url_of
+
+POLL_SECONDS = 5.0
+ROWS_SUBMITTED_TOGETHER = 16
+ROWS_PER_PAGE = 500
+"""How many row ids one query reads. The rows themselves are read singly: inputs may be large."""
+
+CLAIMED_ROW_POLL_SECONDS = 0.125
+CLAIMED_ROW_TAKEOVER_SECONDS = 3.0
+"""How long to wait for an outbox row that another process has claimed, before taking it over."""
+
+_clock = SystemClock()
+
+
+class Backlog:
+    """The outbox rows for one queue, in all databases.
+
+    Args:
+        relays: a relay for each database.
+        ends_at: from when it submits no more rows, in monotonic seconds of the store's clock.
+    """
+
+    def __init__(
+        self,
+        queue: Queue,
+        relays: list[Relay],
+        *,
+        rows_per_round: int = ROWS_SUBMITTED_TOGETHER,
+        ends_at: float = math.inf,
+    ) -> None:
+        self.stopping = threading.Event()
+        self._queue = queue
+        self._rows_per_round = rows_per_round
+        self._ends_at = ends_at
+        # A queue in memory would take the rows of other processes, and lose them.
+        self._relays = [] if url_of(queue.store) == "memory:" else relays
+        self._failing_databases: set[str] = set()
+
+    def relay(self, *, retry_now: bool = False) -> None:
+        """Submit the outbox rows that are new or due for a retry.
+
+        With `retry_now`, also retry failed rows whose retry is planned for later.
+        """
+        relays = self._relays_with_rows()
+        wanted = _retryable_rows if retry_now else due_rows
+        while True:
+            submitted = sum(self._relay_database(relay, wanted(relay.table)) for relay in relays)
+            if not submitted or len(relays) == 1:
+                return
+            # Go round again, since a row may depend on one in a later database.
+            wanted = _new_rows
+
+    def _relays_with_rows(self) -> list[Relay]:
+        """Return the relays that have rows. Query in parallel, and skip databases that hang."""
+        answers = []
+        for relay in self._relays:
+            table = relay.table
+            with self._logging_errors(relay):
+                # A transaction would show its own rows, which may yet be rolled back.
+                if not table.is_in_transaction():
+                    has_rows = partial(table.has_rows, table.where())
+                    answers.append((relay, threads.start_query(table, has_rows)))
+        found = []
+        for relay, answer in answers:
+            with self._logging_errors(relay):
+                if answer():
+                    found.append(relay)
+        return found
+
+    def _relay_database(self, relay: Relay, wanted: Condition) -> int:
+        submitted = 0
+        with self._logging_errors(relay):
+            if not relay.table.is_bypassed():
+                if foreign := relay.foreign_backends(self._queue):
+                    wanted &= ~relay.table.where(backend__in=foreign)
+                for count in self.submit_in_rounds(relay, wanted):
+                    submitted += count
+            self._failing_databases.discard(relay.table.database)
+        if submitted:
+            tasks = texts.count(submitted, "task")
+            relay.loggers.backlog.info("Submitted %s from the outbox.", tasks)
+        return submitted
+
+    def submit_in_rounds(self, relay: Relay, wanted: Condition) -> Iterator[int]:
+        """Submit outbox rows, several in each round. Yield how many each round has stored.
+
+        Each row is tried once, unless another process submits it first.
+        """
+        relay = evolve(relay, start=lambda submit: threads.start(submit).result)
+        table = relay.table
+        last = 0
+        size = 1  # the first round shows whether the store is up
+        while ids := table.ids(wanted & table.where(id__gt=last), limit=ROWS_PER_PAGE):
+            last = ids[-1]
+            page = _RowPage(table, wanted & table.where(id__gte=ids[0], id__lte=last))
+            while left := page.untried_rows():
+                if self.stopping.is_set() or self._queue.store.clock.monotonic() >= self._ends_at:
+                    return
+                if not (claimed := page.claim(left, size)):
+                    page.pause()
+                    continue
+                stored: list[Row] = []
+                try:
+                    stored += relay.submit_together(claimed)
+                finally:
+                    page.release([row for row in claimed if row not in stored])
+                size = self._rows_per_round
+                yield len(stored)
+            if len(ids) < ROWS_PER_PAGE:
+                return
+
+    @contextmanager
+    def _logging_errors(self, relay: Relay) -> Iterator[None]:
+        """Log a database's error once, and swallow it so that other databases are still served."""
+        try:
+            yield
+        except Exception as error:  # noqa: BLE001 -- of any driver
+            database = relay.table.database
+            if database not in self._failing_databases:
+                relay.loggers.backlog.warning(
+                    "Tasks may be left in the outbox of database %r: %s", database, error
+                )
+            self._failing_databases.add(database)
+
+    @contextmanager
+    def relaying(self) -> Iterator[None]:
+        """Keep submitting outbox rows in the background while the block runs.
+
+        Each database gets its own thread, so that one that hangs does not hold up the others.
+        """
+        pollers = [
+            threading.Thread(target=self._poll, args=[relay], name="buquet-outbox", daemon=True)
+            for relay in self._relays
+        ]
+        for poller in pollers:
+            poller.start()
+        try:
+            yield
+        finally:
+            self.stopping.set()
+            for poller in pollers:
+                poller.join(1 / len(pollers))  # a relay is safe to abandon at any point
+
+    def _poll(self, relay: Relay) -> None:
+        while not self.stopping.is_set():
+            with suppress(*relay.table.errors), relay.table.polling():
+                self._relay_database(relay, due_rows(relay.table))
+            self.stopping.wait(POLL_SECONDS)
+
+
+class _RowPage:
+    """A range of outbox rows, all of which are tried before the next range is read."""
+
+    def __init__(self, table: Table, condition: Condition) -> None:
+        self._table = table
+        self._condition = condition
+        self._tried: set[int] = set()
+        self._blocked_by: dict[int, set[str]] = {}
+        """The keys of the earlier rows that a row depends on."""
+        self._waited_seconds = 0.0
+        self._claims_seen_at: dict[tuple[int, datetime], float] = {}
+        """When each claim was first seen, in `_waited_seconds`. Other hosts' clocks may differ."""
+
+    def untried_rows(self) -> list[tuple[int, str, datetime | None]]:
+        """Return the id, batch id and claim time of each row that this process has yet to try."""
+        found = self._table.select(self._condition, "id", "batch_id", "retry_at")
+        refused = set(self._table.ids(self._condition & ~_new_rows(self._table)))
+        return [
+            (row_id, key, None if row_id in refused else claim)
+            for row_id, key, claim in found
+            if row_id not in self._tried
+        ]
+
+    def claim(self, left: list[tuple[int, str, datetime | None]], limit: int) -> list[Row]:
+        """Claim and return up to `limit` of the outbox rows in `left`, to submit in parallel.
+
+        A row is skipped if it shares its unique key with an earlier row, or depends on one.
+        """
+        claimed: list[Row] = []
+        earlier: set[str] = set()
+        for row_id, key, claim in left:
+            is_next = key not in earlier and earlier.isdisjoint(self._blocked_by.get(row_id, ()))
+            is_claimable = is_next and self._is_claimable(row_id, claim)
+            row = self._table.get(self._condition, row_id) if is_claimable else None
+            if row:
+                self._blocked_by[row_id] = earlier & dependencies(row)
+                if not self._blocked_by[row_id] and (row.error or self._write_claim(row_id, claim)):
+                    self._tried.add(row_id)
+                    claimed.append(row)
+            if len(claimed) == limit:
+                break
+            earlier.add(key)
+        return claimed
+
+    def _is_claimable(self, row_id: int, claim: datetime | None) -> bool:
+        if claim is None:
+            return True
+        seen_at = self._claims_seen_at.setdefault((row_id, claim), self._waited_seconds)
+        return self._waited_seconds - seen_at >= CLAIMED_ROW_TAKEOVER_SECONDS
+
+    def _write_claim(self, row_id: int, claim: datetime | None) -> bool:
+        unchanged = self._table.where(id=row_id, error="", retry_at=claim)
+        return self._table.update(unchanged, retry_at=self._table.now())
+
+    def release(self, rows: list[Row]) -> None:
+        """Give up the claims of rows that were not stored."""
+        for row in rows:
+            self._table.update(self._table.where(id=row.id, error=""), retry_at=None)
+
+    def pause(self) -> None:
+        """Sleep briefly, while other processes submit the rows that they have claimed."""
+        _clock.sleep(CLAIMED_ROW_POLL_SECONDS)
+        self._waited_seconds += CLAIMED_ROW_POLL_SECONDS
+
+
+def due_rows(table: Table) -> Condition:
+    """Return the condition for the rows that are new or due for a retry."""
+    return _new_rows(table) | table.where(retry_at__lte=table.now())
+
+
+def _retryable_rows(table: Table) -> Condition:
+    return _new_rows(table) | ~table.where(retry_at=None)
+
+
+def _new_rows(table: Table) -> Condition:
+    return table.where(error="")

@@ -1,0 +1,97 @@
+"""The interface through which the outbox uses a framework's database."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from concurrent.futures import Future
+from contextlib import AbstractContextManager, nullcontext
+from datetime import datetime
+from typing import Any, TypeAlias, TypeVar
+
+from buquet.concurrency.threads import call_in_thread
+from buquet.outbox.rows import Row
+
+T = TypeVar("T")
+
+TABLE_NAME = "buquet_outbox"
+
+Condition: TypeAlias = Any
+"""A framework's own SQL condition. You can combine conditions with `&`, `|` and `~`."""
+
+
+class Table(ABC):
+    """The outbox table of one database. Outside a transaction, each statement commits by itself.
+
+    Rows are only ever changed by id. With any other condition, MariaDB waits for the open
+    transactions whose rows it meets.
+    """
+
+    database: str
+    """The database's name in messages."""
+    sql_shell: str
+    """Where a message tells the user to run SQL."""
+    sweep_command: str
+    """What a message tells the user to run to submit rows. It may contain `{backend}`."""
+    errors: tuple[type[Exception], ...]
+    """The exceptions that a query raises if the database fails."""
+
+    @abstractmethod
+    def where(self, **lookups: Any) -> Condition:
+        """Return the condition that columns have these values.
+
+        For other comparisons, add `__gt`, `__gte`, `__lt`, `__lte` or `__in` to a column's name.
+        """
+
+    @abstractmethod
+    def select(self, condition: Condition, *columns: str, limit: int | None = None) -> list[Any]:
+        """Return the matching rows as named tuples, oldest first."""
+
+    @abstractmethod
+    def count_by_backend(self, condition: Condition) -> dict[str, int]:
+        """Return how many rows of each backend match."""
+
+    @abstractmethod
+    def update(self, condition: Condition, **values: Any) -> bool:
+        """Change a row, and return whether it matched."""
+
+    @abstractmethod
+    def delete(self, row_id: int) -> bool:
+        """Delete a row, and return whether it was still there."""
+
+    @abstractmethod
+    def now(self) -> datetime:
+        """Return the current time, in the form that the table stores."""
+
+    @abstractmethod
+    def is_in_transaction(self) -> bool:
+        """Return whether this thread's queries join a transaction that may still be rolled back."""
+
+    @abstractmethod
+    def needs_callers_thread(self) -> bool:
+        """Return whether a query in another thread might not see the same rows."""
+
+    def is_bypassed(self) -> bool:
+        """Return whether the framework submits directly because the table doesn't exist."""
+        return False
+
+    def call_in_thread(self, query: Callable[[], T]) -> Future[T]:
+        """Run a query in a new thread."""
+        return call_in_thread(query, name="outbox")
+
+    def polling(self) -> AbstractContextManager[object]:
+        """Return a context manager that surrounds each poll of a long-lived thread."""
+        return nullcontext()
+
+    def ids(self, condition: Condition, limit: int | None = None) -> list[int]:
+        """Return the ids of the matching rows, oldest first."""
+        return [row.id for row in self.select(condition, "id", limit=limit)]
+
+    def get(self, condition: Condition, row_id: int) -> Row | None:
+        """Return a row if it still matches. Rows are read singly, since inputs may be large."""
+        found = self.select(condition & self.where(id=row_id), *Row._fields)
+        return Row(*found[0]) if found else None
+
+    def has_rows(self, condition: Condition) -> bool:
+        """Return whether any row matches."""
+        return not self.is_bypassed() and bool(self.ids(condition, limit=1))
