@@ -35,27 +35,30 @@ def postpone(context: ClaimContext, candidate: Candidate, seconds: float) -> Non
 
 def requeue_unclaimed(context: ClaimContext, batches: Sequence[ClaimedBatch]) -> None:
     """Return the unclaimed tasks of batches to the scheduler, and close batches without claims."""
-    ended = []
-    taken = []
+    finished_keys = []
+    batches_in_use = []
     for held in batches:
-        if held.outcomes:
+        has_results_to_write = bool(held.outcomes)
+        if has_results_to_write:
             context.dispatcher.timer.wake(held.seconds_until_flush())
-        if not context.batches.close(held):
-            taken.append(held)
+        is_newly_closed = context.batches.close(held)
+        if not is_newly_closed:
+            batches_in_use.append(held)
         elif held.batch.unfinished:
             requeue(context, held.loaded, held.contended_until, held.chooser)
         else:
-            ended.append(index.entry_of(held.batch).key)
-    if not (ended or taken):
+            finished_keys.append(index.entry_of(held.batch).key)
+    if not (finished_keys or batches_in_use):
         return
     # Without the batches' lock, this thread could give the scheduler an outdated state of a batch
     # after another thread has given it a newer state.
     with context.batches.lock, context.dispatcher.scheduling() as scheduler:
-        for key in ended:  # another process may have ended the batch
+        for key in finished_keys:  # another process may have ended the batch
             scheduler.finder.entry_dropped(key)
         now = context.ledger.now()
-        for held in taken:
-            if not (held.is_closed or held.is_writing):
+        for held in batches_in_use:
+            is_left_to_another_thread = held.is_closed or held.is_writing
+            if not is_left_to_another_thread:
                 _offer_unclaimed(context, scheduler, held, now)
 
 
@@ -94,7 +97,8 @@ def requeue(
         candidate = candidate._replace(not_before=not_before, contended_until=contended_until)
         candidate = chooser.with_pending_task_details(scheduler, candidate, batch)
         kept_for = RATE_RESERVATION_SECONDS if candidate.waits_for is WaitReason.SHARED_RATE else 0
-        if candidate.not_before <= now.timestamp() + kept_for:
+        can_reuse_this_read = candidate.not_before <= now.timestamp() + kept_for
+        if can_reuse_this_read:
             candidate = candidate._replace(loaded=loaded)
         offer(context, candidate)
 

@@ -117,7 +117,8 @@ class Table:
         if was_known:
             self.remove(entry.key)
         row = self._classify(candidate, now)
-        if row is None or self.dropped_until.get(entry.key, 0) > now:
+        is_awaiting_deletion = self.dropped_until.get(entry.key, 0) > now
+        if row is None or is_awaiting_deletion:
             return None
         # Most lanes of a limit key last for only one read, so don't create a `Lane` for them here.
         # `arrange` creates it if the lane is still needed.
@@ -141,9 +142,12 @@ class Table:
         kind = candidate.kind
         not_before = candidate.not_before
         verdict = self._rules.verdict(kind, candidate.limit, is_waiting=entry.is_waiting)
-        if candidate.deadline <= now and (verdict.is_long_wait or candidate.tasks == 1):
+        is_overdue = candidate.deadline <= now
+        can_only_expire = is_overdue and (verdict.is_long_wait or candidate.tasks == 1)
+        if can_only_expire:
             return TableRow(candidate, LATE, max(not_before, candidate.deadline + self._late_after))
-        if verdict.is_long_wait and verdict.until < math.inf:
+        is_shared_limit_full = verdict.is_long_wait and verdict.until < math.inf
+        if is_shared_limit_full:
             return TableRow(candidate, WAITING, max(not_before, verdict.until))
         if verdict.is_long_wait:  # the row is kept only if that saves reading the batch again
             is_postponed = not_before > max(now, entry.due)
@@ -167,9 +171,12 @@ class Table:
         row = self.add(candidate, now)
         if row is None:
             return None
-        if is_new and row.lane is not LATE and not candidate.is_fully_claimed:
+        has_tasks_to_start = row.lane is not LATE and not candidate.is_fully_claimed
+        adds_to_backlog = is_new and has_tasks_to_start
+        if adds_to_backlog:
             self._queue.assess_arrival(candidate, self._rules.occupied_seconds, now)
-        if candidate.entry.key in self.rows:
+        fits_in_memory = candidate.entry.key in self.rows
+        if fits_in_memory:
             self._enqueue(row, now)
         return row
 

@@ -72,18 +72,21 @@ class Reads:
         may_be_taken = self._may_be_taken(batch)
         if self._is_store_too_busy_for(batch, may_be_taken=may_be_taken):
             return None
-        if may_be_taken and len(self._load.batches_being_read) >= max(self._load.threads // 2, 2):
+        has_many_reads = len(self._load.batches_being_read) >= max(self._load.threads // 2, 2)
+        if may_be_taken and has_many_reads:
             # The reads in progress may return claim hints that make this read unnecessary.
             return None
         # On a local store, parallel reads gain nothing, because they only wait for the GIL.
         # A group does its own prefetching.
         reads_ahead = self._is_remote and not (needs_free_thread or self._can_be_grouped(batch))
         prefetch_count = self._rules.prefetch_count(batch.kind) if reads_ahead else 0
-        return batch if self._load.free_threads + prefetch_count > self._expected_tasks else None
+        needs_more_tasks = self._load.free_threads + prefetch_count > self._expected_tasks
+        return batch if needs_more_tasks else None
 
     def _can_be_grouped(self, batch: Candidate) -> bool:
         # A prefetched task loses its place if it is released, but a lone thread keeps the order.
-        if self._is_remote and self._load.threads == 1 and not self._roster.peers:
+        is_lone_thread = self._load.threads == 1 and not self._roster.peers
+        if self._is_remote and is_lone_thread:
             return False
         return self._groups_commits and batch.tasks <= 1 and not self._rules.is_limited(batch.kind)
 
@@ -98,7 +101,8 @@ class Reads:
             return False
         if self._sweeps and self._table.is_late(batch.entry.key):
             return True  # the expiry thread already uses all the room that there is
-        if batch.deadline <= self._load.now + self._claim_margin.seconds:
+        is_too_late_to_claim = batch.deadline <= self._load.now + self._claim_margin.seconds
+        if is_too_late_to_claim:
             # Without an expiry thread, as in a burst, only these reads mark tasks as expired.
             return self._sweeps and self._reads_in_flight >= window
         return may_be_taken and self._reads_in_flight >= window + self._peer_read_credit
@@ -168,16 +172,19 @@ class Reads:
         A batch that is not due within `poll_max` is left out, and a later poll finds it again. A
         recovered batch stays, because its key doesn't show that it goes first.
         """
-        if candidate.entry.due > self._load.now + self._poll_max and not candidate.is_recovered:
+        is_due_after_next_poll = candidate.entry.due > self._load.now + self._poll_max
+        if is_due_after_next_poll and not candidate.is_recovered:
             self._scans.ensure_poll_before(candidate.entry.due)
             return
         old_row = self._table.rows.get(candidate.entry.key)
         is_in_use = old_row and candidate.tasks > 1
-        if candidate.loaded and not is_in_use and len(self._table.rows) >= 8 * self._load.threads:
+        has_backlog = len(self._table.rows) >= 8 * self._load.threads
+        if candidate.loaded and has_backlog and not is_in_use:
             candidate = candidate._replace(loaded=None)  # a backlog of batches takes much memory
         row = self._table.offer(candidate, self._load.now)
         was_just_read = old_row and old_row.is_being_read
-        if was_just_read and row and row.lane is WAITING:
+        is_shared_limit_full = row and row.lane is WAITING
+        if was_just_read and is_shared_limit_full:
             self._order.count_closed_key_read(candidate.kind)
 
     def end(self, candidates: Sequence[Candidate], won_batches: Sequence[Candidate] = ()) -> bool:

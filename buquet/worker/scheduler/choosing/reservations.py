@@ -153,14 +153,7 @@ class Reservations:
                 unprefetchable_tasks.append(task)
             else:
                 prefetchable_tasks.append(task)
-        # Prefetching from a large batch claims seconds of work. That would delay a batch of higher
-        # priority that is being read, or another tenant's small batch.
-        has_rival = self._is_remote and (
-            self._order.is_reading_higher_priority(tasks[0].priority)
-            or (
-                len(tasks) > 1 and self._order.has_rival_with_small_batch(tenant, tasks[0].priority)
-            )
-        )
+        has_rival = self._is_remote and self._would_prefetch_delay_rival(tasks, tenant)
         batch_size = 1 if has_rival else len(tasks)
         free_threads = self._load.free_threads
         # Divide the free threads, or one tenant's long tasks could occupy them all.
@@ -174,6 +167,14 @@ class Reservations:
         if chosen_tasks or self._load.has_tasks_to_start:
             return chosen_tasks
         return [task for task in unprefetchable_tasks if is_suspect(task)][:1]
+
+    def _would_prefetch_delay_rival(self, tasks: Sequence[Task], tenant: str) -> bool:
+        # Prefetching from a large batch claims seconds of work. That would delay a batch of higher
+        # priority that is being read, or another tenant's small batch.
+        priority = tasks[0].priority
+        if self._order.is_reading_higher_priority(priority):
+            return True
+        return len(tasks) > 1 and self._order.has_rival_with_small_batch(tenant, priority)
 
     def _leave_threads_to_urgent(
         self, chosen_tasks: list[Task], limit: str, may_start: MayStart

@@ -159,7 +159,8 @@ class Pace:
         period = max(turn * position.size, self._poll_min or 0)
         if period >= self._poll_max:  # the polls of a large fleet are frequent enough
             return PollTimes(poll_at)
-        if not rings.needs_peek and listed_at >= rings.covered_until:
+        has_listed_all_rung_tasks = not rings.needs_peek and listed_at >= rings.covered_until
+        if has_listed_all_rung_tasks:
             heard_at = max(rings.read_at, self._scans.polled_at + turn / 2)
             return PollTimes(poll_at, position.next_turn(heard_at, period))
         pause = self._peeks.request_count * self._poll_max / MAX_PEEK_REQUESTS_PER_POLL
@@ -171,16 +172,22 @@ class Pace:
         return PollTimes(poll_at, peek_at=peek_at)
 
     def _idle_poll_times(self) -> PollTimes:
+        """Return the times of a worker on a remote store that has a free thread, but no task."""
         scans = self._scans
         rings = self._rings
         polled_at = scans.polled_at
         if rings.needs_poll:
             return PollTimes(polled_at + (self._poll_min or 0))
-        in_turns_until = max(rings.covered_until, self._follows_up_until)
-        poll_at = self._next_poll(self._pause_since_claim(polled_at))
-        if rings.is_readable and polled_at > in_turns_until and not scans.has_long_backlog:
-            watch_at = self._roster.next_watch(polled_at, self._poll_max)
-            poll_at = min(watch_at, max(poll_at, scans.poll_needed_at))
+        is_covered_by_ring = polled_at <= rings.covered_until
+        is_following_up = polled_at <= self._follows_up_until
+        can_rely_on_doorbell = rings.is_readable and not (is_covered_by_ring or is_following_up)
+        next_turn_at = self._next_poll(self._pause_since_claim(polled_at))
+        if can_rely_on_doorbell and not scans.has_long_backlog:
+            fallback_poll_at = self._roster.next_watch(polled_at, self._poll_max)
+            known_entry_poll_at = max(next_turn_at, scans.poll_needed_at)
+            poll_at = min(fallback_poll_at, known_entry_poll_at)
+        else:
+            poll_at = next_turn_at
         if rings.is_notified:
             pause = scans.keys_in_last_poll / MAX_LISTED_KEYS_PER_SECOND
             poll_at = min(poll_at, polled_at + max(pause, self._poll_min or 0))

@@ -66,12 +66,14 @@ class Rings:
         if (ring := reading.ring) is None:
             self.needs_poll |= is_new
             return
-        if ring.at >= self._ring.until + BUSY_RING_GAP_SECONDS and not may_have_missed_rings:
+        is_after_lull = ring.at >= self._ring.until + BUSY_RING_GAP_SECONDS
+        if is_after_lull and not may_have_missed_rings:
             self._busy_since = math.inf  # or the first task after a lull would wait for a turn
         is_unlisted = polled_at < self.covered_until
         is_covered = ring.cover and now < ring.until + BUSY_RING_GAP_SECONDS
         self._busy_since = min(self._busy_since, ring.at) if is_covered else math.inf
-        if (is_new or is_unlisted) and ring.until < self._busy_since + RINGING_UNTIL_BUSY_SECONDS:
+        is_queue_busy = ring.until >= self._busy_since + RINGING_UNTIL_BUSY_SECONDS
+        if (is_new or is_unlisted) and not is_queue_busy:
             self.needs_poll = True
         self._ring = ring
 

@@ -229,7 +229,9 @@ class Scans:
         if scan.is_whole or scan.lanes:
             table.increase_task_counts(scan.tasks)
         self._advance_to_next_page(scan, page)
-        if polled_at and scan.after and now - self._table_sorted_at > self._poll_max / 2:
+        is_unfinished_poll = polled_at and scan.after
+        is_order_outdated = now - self._table_sorted_at > self._poll_max / 2
+        if is_unfinished_poll and is_order_outdated:
             self._table_sorted_at = now
             table.arrange(now)  # threads don't wait for the end of a long poll
         return listed_entries
