@@ -2,12 +2,13 @@
 
 import random
 from collections import defaultdict
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from functools import partial
 
 from buquet import Limit, Queue, StoreError, Sweeper, Worker
 from buquet.testing import Crash
 from tests.compare.plans import CULPRIT_COUNTS, DATABASES, LASTING_SLOWDOWN
+from tests.compare.web_app import WebApp
 from tests.fleet.capacity import Queueing, Throttling
 from tests.fleet.fleet import PRICES, new_fleet
 from tests.fleet.overload import bounded_fan_outs
@@ -30,6 +31,7 @@ MAX_CATCH_UP_SECONDS = 600
 SHORT_TASKS = 1000
 SHORT_TASK_SECONDS = 0.002
 
+FORWARD_SECONDS = 5
 RESTART_SECONDS = 2
 SECONDS_BETWEEN_CULPRITS = 20
 EXPORT_SECONDS = 30
@@ -44,9 +46,10 @@ FEATURES = {"none": {}, "limit": {"limit": Limit("api", concurrency=6)}, "fair":
 class Deployment:
     """An app with urgent tasks, plain tasks without a deadline, and tasks that nobody serves."""
 
-    def __init__(self, fleet, plan):
+    def __init__(self, fleet, plan, web_app=None):
         self.fleet = fleet
         self.plan = plan
+        self._web_app = web_app
         self._arrivals = random.Random(f"arrivals {plan.seed}")
         self._workers = {}
         self._machine = {} if plan.shares_machine else None
@@ -134,6 +137,8 @@ class Deployment:
             fleet.run(3 if number == 0 else 0.5)
         if plan.has_bursts:
             self._repeat(60, self._start_sweep)
+        if self._web_app:
+            self._repeat(FORWARD_SECONDS, self._web_app.forward)
         if "two kills" in plan.incidents:  # the first, early enough for its tasks to run again
             self._begin_incident("kill")
             fleet.run(65)
@@ -209,9 +214,15 @@ class Deployment:
             fleet.run(gap)
             [name] = arrivals.choices(list(options), rates)
             duration = self.plan.task_seconds * arrivals.uniform(0.5, 1.5)
-            ids[name].append(fleet.submit(duration, name, **options[name]))
+            ids[name].append(self._submit(name, duration, options[name]))
         fleet.run(end - fleet.engine.time)
         return ids, sum(price * fleet.calls[name] for name, price in PRICES.items())
+
+    def _submit(self, task_type, seconds, options):
+        if not self._web_app:
+            return self.fleet.submit(seconds, task_type, **options)
+        dies = self._is_ongoing("web crashes")
+        return self._web_app.submit((task_type, seconds, options), dies=dies)
 
     def _begin_incident(self, incident, reader=None):
         fleet = self.fleet
@@ -224,6 +235,7 @@ class Deployment:
             case "suspend":
                 (reader or process).pause(INCIDENT_SECONDS)
             case "kill" | "two kills":
+                self._ends_at["web crashes"] = fleet.engine.time + INCIDENT_SECONDS / 3
                 process.die()
                 self._start_worker(0)
             case "deploy":
@@ -290,5 +302,10 @@ def _percentile_90(delays, task_ids):
 def run(plan, network_seed=0):
     """Return a plan's figures. `network_seed` changes latencies and ids, but not the traffic."""
     profile = "aws" if plan.store in STORES_WITH_CAPACITY else plan.store
-    with new_fleet(f"{plan.seed} {network_seed}", profile) as fleet, bounded_fan_outs():
-        return Deployment(fleet, plan).run()
+    with (
+        new_fleet(f"{plan.seed} {network_seed}", profile) as fleet,
+        bounded_fan_outs(),
+        ExitStack() as stack,
+    ):
+        web_app = None if plan.submits == "directly" else WebApp(fleet.queue, plan, stack)
+        return Deployment(fleet, plan, web_app).run()

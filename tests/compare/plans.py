@@ -70,6 +70,8 @@ class Plan(NamedTuple):
     """How much longer than usual the phase `during` lasts."""
     loses_notifications: bool = False
     """Whether a database's notifications never arrive, as behind a pooler."""
+    submits: str = "directly"
+    """How the app submits its traffic: `directly`, `on commit`, or through an `outbox`."""
     seed: int = 0
     """The seed of the traffic."""
 
@@ -85,13 +87,15 @@ class Plan(NamedTuple):
             f"{' and '.join(self.incidents)} on {store}; "
             f"{workers} with {'+'.join(map(str, self.threads))} threads; rate={self.rate}, "
             f"task_seconds={self.task_seconds}, ttl={self.ttl}, "
-            f"background={self.background}, feature={self.feature}"
+            f"background={self.background}, feature={self.feature}, submits={self.submits}"
         )
 
 
 def draw(seed, store=None):
     """Return the plan for a seed. Consecutive seeds go through all kinds of incident."""
     plan = _draw_deployment(seed)
+    ways = ["directly"] * 4 + ["on commit", "outbox"]
+    plan = plan._replace(submits=random.Random(f"submits {seed}").choice(ways))
     chance = random.Random(f"stores {seed}")
     drawn_store = chance.choice(DATABASES) if chance.random() < 1 / 4 else plan.store
     plan = plan._replace(store=store or drawn_store)

@@ -54,6 +54,15 @@ def test_planted_regression_is_printed_with_a_command_to_repeat_it(last_release,
     assert f"make compare BASE={RELEASES[-1]} FIRST={SMALL_SEED} SEEDS=1" in printed
 
 
+def test_only_the_outbox_saves_the_tasks_of_killed_web_processes(runners):
+    _, run = runners
+
+    def missed(submits):
+        return run(Plan(incidents=("kill",), submits=submits), 0)["during"]["missed deadlines"]
+
+    assert missed("outbox") == 0 < missed("on commit")
+
+
 def test_crash_is_reported_as_a_regression(last_release, tmp_path, capsys):
     assert main(["--seeds", "1"], copy_package(tmp_path, "1 / 0\n")) == 1
     assert "ZeroDivisionError" in capsys.readouterr().out

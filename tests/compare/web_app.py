@@ -1,0 +1,62 @@
+"""An app that submits its tasks from SQLAlchemy's transactions."""
+
+import random
+from concurrent.futures import Future
+from contextlib import suppress
+from unittest import mock
+from uuid import UUID
+
+from sqlalchemy import MetaData, create_engine, event
+from sqlalchemy.orm import Session
+
+from buquet.concurrency.threads import call_for
+from buquet.contrib import sqlalchemy
+from buquet.testing import Crash
+
+
+class WebApp:
+    """It uses an outbox if the plan asks for one, unless its release has none."""
+
+    def __init__(self, queue, plan, stack):
+        self._queue = queue
+        self._engine = create_engine("sqlite://")
+        stack.callback(self._engine.dispose)
+        self._options = {}
+        # Ids select shards, so a seed could not be repeated with random ids.
+        chance = random.Random(f"keys {plan.seed}")
+        stack.enter_context(
+            mock.patch(
+                "buquet.client.capture.uuid4", side_effect=lambda: UUID(int=chance.getrandbits(128))
+            )
+        )
+        if plan.submits == "outbox" and hasattr(sqlalchemy, "Outbox"):
+            self._options["outbox"] = outbox = sqlalchemy.Outbox(MetaData())
+            outbox.table.create(self._engine)
+            # The traffic comes from outside the simulated processes, so it can't start threads.
+            stack.enter_context(mock.patch("buquet.outbox.threads.start", _call_now))
+
+    def submit(self, call, *, dies):
+        """Commit a call, and return its task's id. With `dies`, crash just after the commit."""
+        with suppress(Crash), Session(self._engine) as session:
+            if dies:
+                event.listen(session, "after_commit", _die)
+            task_id = sqlalchemy.submit_on_commit(
+                call, session=session, queue=self._queue, **self._options
+            )
+            session.commit()
+        return task_id
+
+    def forward(self):
+        if outbox := self._options.get("outbox"):
+            outbox.forward(self._engine, self._queue)
+
+
+def _die(session):
+    del session._buquet  # the calls that only this process knows
+    raise Crash
+
+
+def _call_now(function):
+    future = Future()
+    call_for(future, function)
+    return future
