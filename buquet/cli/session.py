@@ -68,6 +68,8 @@ class Site:
     """Submits the rows that are left in the site's outbox."""
     relaying: Callable[[], AbstractContextManager[object]] = nullcontext
     """Returns a context manager that submits the site's outbox rows in the background."""
+    before_prune: Callable[[], object] = lambda: None
+    """Empties the site's outbox. A leftover row whose task was pruned would be submitted again."""
     checks: Callable[[], Iterable[tuple[str, str, str]]] = lambda: ()
     """Yields the site's own checks for `doctor`. Each is a tuple of its name, the problem that it
     found (empty if none), and the text to show if it found none."""

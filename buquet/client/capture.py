@@ -1,6 +1,6 @@
 """Snapshots a call that will be stored later: its arguments, options and middleware headers.
 
-Three features use it: `prepare`, Django's `submit_on_commit`, and the Django outbox.
+Three features use it: `prepare`, `submit_on_commit`, and the outbox.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Stores the calls of `submit_on_commit` once their transaction is committed.
 
-Django, its outbox and SQLAlchemy all use `store_calls`.
+Django and SQLAlchemy both use `store_calls`, with or without the outbox.
 """
 
 from __future__ import annotations
@@ -48,6 +48,10 @@ class Call(Protocol):
     """A call that waits for a commit: in memory, or as a row of the outbox."""
 
     queue: Queue
+
+    @property
+    def name(self) -> str:
+        """The task's id and name, for a message."""
 
     @property
     def batch_ids(self) -> frozenset[str]:
@@ -232,6 +236,11 @@ class DirectCall:
     _unclear_tasks: list[Task] = field(factory=list, init=False)
 
     @property
+    def name(self) -> str:
+        """The task's id and name, for a message."""
+        return self.captured.name
+
+    @property
     def batch_ids(self) -> frozenset[str]:
         """The batches that storing the call writes."""
         return batch_ids_of(self.captured.item)
@@ -309,6 +318,6 @@ def describe_unstored(calls: Sequence[DirectCall]) -> str:
     return " ".join(sentences)
 
 
-def names_of(calls: Iterable[DirectCall]) -> str:
+def names_of(calls: Iterable[Call]) -> str:
     """Return the ids and names of the calls' tasks, for a message."""
-    return ", ".join(call.captured.name for call in calls)
+    return ", ".join(call.name for call in calls)

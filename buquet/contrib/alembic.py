@@ -48,6 +48,19 @@ def _keep_queues(_context: object, upgrade: UpgradeOps, _schemas: object) -> Non
         )
 
 
+@comparators.dispatch_for("schema", **_RUN_LAST)
+def _keep_sqlite_sequence(_context: object, upgrade: UpgradeOps, _schemas: object) -> None:
+    """Keep the table in which SQLite counts the outbox's ids. Dropping it fails the migration.
+
+    SQLAlchemy 1.4 mistakes that table for one of the app's.
+    """
+    upgrade.ops[:] = [
+        each
+        for each in upgrade.ops
+        if not (isinstance(each, DropTableOp) and each.table_name == "sqlite_sequence")
+    ]
+
+
 def _is_queue(table: Table) -> bool:
     """Recognize a queue without its URL, which may not be set during a migration."""
     types = {column.name: column.type for column in table.columns}

@@ -43,6 +43,9 @@ from buquet.contrib.flask_loading import load_app, pass_app_to_children
 from buquet.errors import ConfigurationError
 from buquet.events.hooks import as_worker_thread, has_caller
 from buquet.handlers.handler import HandlerOptions
+from buquet.outbox.backlog import Backlog
+from buquet.outbox.relay import Relay
+from buquet.outbox.worker import RelayingWorker
 from buquet.store.location import OPTIONS, QUEUE_OPTIONS
 from buquet.store.names import full_url_of, redacted
 from buquet.store.tracebacks import hiding_locals
@@ -52,6 +55,9 @@ from buquet.worker.run.run import count_user_threads
 from buquet.worker.worker import drain_starter_of
 
 if TYPE_CHECKING:
+    from buquet.cli.session import Site
+    from buquet.contrib.flask_outbox import AppOutbox
+    from buquet.contrib.sqlalchemy import Outbox
     from buquet.contrib.sqlalchemy_sessions import ScopedSessions
 
 logger = logging.getLogger(__name__)
@@ -127,13 +133,16 @@ class Buquet(Registry):
     def __init__(self, app: Flask | None = None, **defaults: Unpack[HandlerOptions]) -> None:
         super().__init__(**defaults)
         self._app_queues: WeakKeyDictionary[Flask, _AppQueueCache] = WeakKeyDictionary()
+        self._app_outboxes: WeakKeyDictionary[Flask, AppOutbox] = WeakKeyDictionary()
         self._redirect = sandbox.Redirect()
         self._lock = threading.RLock()
         renew_lock_after_fork(self, threading.RLock)
         if app is not None:
             self.init_app(app)
 
-    def init_app(self, app: Flask, *, sessions: Iterable[Any] | None = None) -> None:
+    def init_app(
+        self, app: Flask, *, sessions: Iterable[Any] | None = None, outbox: Outbox | None = None
+    ) -> None:
         """Set up the app's queue from its configuration, and add the `flask buquet` command.
 
         `BUQUET_URL` is the queue's URL, and every other `BUQUET_…` setting is an option of
@@ -148,15 +157,23 @@ class Buquet(Registry):
                 omit this, buquet searches for them once, when a task or hook first runs in its
                 caller's thread. The search misses sessions that are created later or hidden by
                 `gc.freeze`.
+            outbox: a `buquet.contrib.sqlalchemy.Outbox` for `submit_on_commit`. The app's workers
+                and sweeps forward the tasks that are left in it. They find its database through
+                Flask-SQLAlchemy or `sessions`.
 
         Raises:
-            TypeError: if `sessions` is not a list of `scoped_session` objects.
+            TypeError: if `sessions` is not a list of `scoped_session` objects, or `outbox` is not
+                an `Outbox`.
             ConfigurationError: if the configuration names no store, or the app has a queue already.
         """
         if "buquet" in app.extensions:
             raise ConfigurationError("init_app was called twice for this app. Call it once.")
         if sessions is not None:
             sessions = _checked_sessions(sessions)
+        if outbox is not None:
+            from buquet.contrib.flask_outbox import AppOutbox  # noqa: PLC0415 -- it is optional
+
+            self._app_outboxes[app] = AppOutbox(outbox, sessions or ())
         self._app_queues[app] = _AppQueueCache(app, sessions)
         app.extensions["buquet"] = self
         app.cli.add_command(_command)
@@ -171,7 +188,8 @@ class Buquet(Registry):
     def submit_on_commit(self, task: NewTask, *, session: Any = None) -> str | None:
         """Submit a task to the current app's queue once a SQLAlchemy transaction is committed.
 
-        See `buquet.contrib.sqlalchemy.submit_on_commit`.
+        If you passed an outbox to `init_app`, the task is saved there first. See
+        `buquet.contrib.sqlalchemy.submit_on_commit`.
 
         Args:
             task: the call to submit, such as `send_welcome.prepare(user_id=12)`.
@@ -190,7 +208,15 @@ class Buquet(Registry):
             session = db.session
         from buquet.contrib.sqlalchemy import submit_on_commit  # noqa: PLC0415 -- it is optional
 
-        return submit_on_commit(task, session=session, queue=self.queue)
+        return submit_on_commit(task, session=session, queue=self.queue, outbox=self._outbox())
+
+    def _outbox(self) -> Outbox | None:
+        """Return the outbox that belongs to `queue`, which an including registry may provide."""
+        owner = self._registry_providing_queue()
+        if not (isinstance(owner, Buquet) and has_app_context()):
+            return None
+        app_outbox = owner._app_outboxes.get(_current_app())  # noqa: SLF001
+        return app_outbox.outbox if app_outbox else None
 
     def _bind(self, queue: Queue, *, unless_bound: bool) -> None:
         """Make all apps of this extension submit to `queue`. In a test, this ends with the test."""
@@ -247,13 +273,43 @@ class Buquet(Registry):
         sessions = self._app_queues[app].sessions
         sessions.cache_clear()  # each test has a new worker, and may have new sessions
         worker.engines = lambda: sessions().engines(_db_of(app), app)
+        worker.find_relays = partial(self._relays_of, app, queue)
         worker.middleware(lambda _: _app_context(ref(app), sessions))
         worker.settings = evolve(worker.settings, factory=partial(_make_app_worker, app))
         return worker
 
+    def _relays_of(self, app: Flask, queue: Queue) -> list[Relay]:
+        if app not in self._app_outboxes:
+            return []
+        with _app_context(ref(app), self._app_queues[app].sessions):
+            return self._app_outboxes[app].relays(_db_of(app), queue)
 
-class _AppWorker(Worker):
+    def _site_of(self, app: Flask, queue: Queue) -> Site:
+        """Return what `flask buquet` needs to know about an app."""
+        from buquet.cli.session import Site  # noqa: PLC0415 -- a web process does not need it
+
+        if app not in self._app_outboxes:
+            return Site(queue, WORKER_IMPORT_PATH)
+
+        def backlog() -> Backlog:
+            return Backlog(queue, self._relays_of(app, queue))
+
+        return Site(
+            queue,
+            WORKER_IMPORT_PATH,
+            relay=lambda: backlog().relay(retry_now=True),
+            relaying=lambda: backlog().relaying(),
+            before_prune=lambda: backlog().relay(),
+            checks=partial(self._app_outboxes[app].doctor_checks, _db_of(app)),
+        )
+
+
+class _AppWorker(RelayingWorker):
     engines: Callable[[], Iterable[Any]]
+    find_relays: Callable[[], list[Relay]]
+
+    def _relays(self) -> list[Relay]:
+        return self.find_relays()
 
     @hints.using_program(hints.FLASK_PROGRAM)
     def _run_until(self, ends_at: float, *, burst: bool) -> RunReport:
@@ -346,9 +402,10 @@ def _current_app() -> Flask:
 def _command(script: ScriptInfo, arguments: tuple[str, ...]) -> None:
     """Run and manage your app's tasks. See flask buquet --help."""
     from buquet.cli.app import main  # noqa: PLC0415 -- a web process does not need it
-    from buquet.cli.session import Site, within  # noqa: PLC0415
+    from buquet.cli.session import within  # noqa: PLC0415
 
-    queue = current_app.extensions["buquet"].queue
+    extension = current_app.extensions["buquet"]
+    queue = extension.queue
     click.get_current_context().with_resource(sandbox.children_confined_to(queue))
     pass_app_to_children(script)
     os.environ["BUQUET_URL"] = full_url_of(queue.store)
@@ -360,7 +417,8 @@ def _command(script: ScriptInfo, arguments: tuple[str, ...]) -> None:
         if value := options.get(name):
             os.environ[variable] = value
     os.environ["BUQUET_APP"] = WORKER_IMPORT_PATH
-    with within(Site(queue, WORKER_IMPORT_PATH)), hints.using_program(_program_as_typed(script)):
+    site = extension._site_of(_current_app(), queue)  # noqa: SLF001 -- not for users
+    with within(site), hints.using_program(_program_as_typed(script)):
         main(arguments)
 
 

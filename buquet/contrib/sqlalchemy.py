@@ -20,12 +20,20 @@ from sqlalchemy.orm import Session, SessionTransaction, scoped_session
 
 from buquet.client.capture import capture, require_prepared, store
 from buquet.client.intake import NewTask
-from buquet.client.on_commit import DirectCall, describe_unstored, is_remote, names_of, store_calls
+from buquet.client.on_commit import (
+    Call,
+    DirectCall,
+    describe_unstored,
+    is_remote,
+    names_of,
+    store_calls,
+)
 from buquet.client.queue import Queue
 from buquet.contrib.alembic_loading import protect_queues_from_alembic
+from buquet.contrib.sqlalchemy_outbox import Outbox, add_to_outbox, require_outbox
 from buquet.errors import StoreError, StoreUnavailable, SubmitUnclear
 
-__all__ = ["submit_on_commit"]
+__all__ = ["Outbox", "submit_on_commit"]
 
 logger = logging.getLogger(__name__)
 
@@ -42,7 +50,7 @@ protect_queues_from_alembic()
 class _Transaction:
     """The state of a session's transaction or savepoint."""
 
-    calls: list[DirectCall] = field(factory=list)
+    calls: list[Call] = field(factory=list)
     connections: list[Connection] = field(factory=list)
     sessions_to_close: list[Session] = field(factory=list)
     has_flushed: bool = False
@@ -52,17 +60,23 @@ class _Transaction:
 
 
 def submit_on_commit(
-    task: NewTask, *, session: Session | scoped_session[Any], queue: Queue
+    task: NewTask,
+    *,
+    session: Session | scoped_session[Any],
+    queue: Queue,
+    outbox: Outbox | None = None,
 ) -> str | None:
     """Submit a task when the session's transaction commits.
 
     The task is validated and copied when you call this function. It is discarded if the transaction
-    or the enclosing savepoint is rolled back, or if the session is closed before the commit. Its
-    delay and deadline count from the commit.
+    or the enclosing savepoint is rolled back, or if the session is closed before the commit.
+
+    With an `outbox`, the task is saved in your transaction, so a crash or outage can't lose it. Its
+    delay and deadline then count from this call. Without an outbox, they count from the commit, and
+    if the store fails, `commit` raises a `StoreError` although your data is saved.
 
     If the task is rejected after the commit, for example because its dependency was rolled back,
-    the error is logged. If the store fails, `commit` raises a `StoreError` although your data is
-    saved. On a bucket, a commit with more than eight calls stores them in parallel.
+    the error is logged. On a bucket, a commit with more than eight calls stores them in parallel.
 
     The task is submitted when the session commits, even if its connection has an outer transaction
     that may still roll back. On SQLite, savepoints need the set-up that SQLAlchemy describes in
@@ -77,17 +91,21 @@ def submit_on_commit(
             tuple of a task type, an input and, optionally, submit options.
         session: the session. If it has no transaction, this begins one, as `session.add` does.
         queue: the queue to submit to.
+        outbox: the `Outbox` in which to save the task until the queue has it.
 
     Returns:
         The id that the task will have. If the task has a unique or idempotency key, the result is
         None, because the key may match an existing task.
 
     Raises:
-        TypeError: if `task` is not a tuple, or `session` is not a synchronous session.
+        TypeError: if `task` is not a tuple, `session` is not a synchronous session, or `outbox` is
+            not an `Outbox`.
+        ConfigurationError: if you pass an outbox, but the database doesn't have its table.
         InvalidOptions: if an option is not valid.
         InvalidPayload: if the input can't be serialized as JSON, or does not match its schema.
     """
     require_prepared(task)
+    require_outbox(outbox)
     own: object = session() if isinstance(session, scoped_session) else session
     if not isinstance(own, Session):
         raise TypeError(f"session must be a Session or a scoped_session, not {session!r}.")
@@ -95,7 +113,12 @@ def submit_on_commit(
     if not own.in_transaction() and getattr(own, "autocommit", False):  # nothing will be committed
         store(queue, call.item)
     else:
-        _state_of(own, _innermost(own) or own.begin()).calls.append(DirectCall(queue, call, logger))
+        state = _state_of(own, _innermost(own) or own.begin())
+        # In an `after_commit` listener, the session can't write a row any more.
+        if outbox is None or state.is_committed:
+            state.calls.append(DirectCall(queue, call, logger))
+        else:
+            state.calls.append(add_to_outbox(outbox, own, queue, call))
         outermost = transaction_of(own)
         if not outermost.had_changes:
             outermost.had_changes = bool(own.new or own.dirty or own.deleted)
@@ -182,7 +205,7 @@ def _warn_if_dropped_without_rows(state: _Transaction) -> None:
         )
 
 
-def _store_all(calls: list[DirectCall]) -> None:
+def _store_all(calls: list[Call]) -> None:
     with ExitStack() as stack:
         # In eager mode, the error of one task must not keep the others from being stored.
         for immediate in filter(None, dict.fromkeys(call.queue.immediate for call in calls)):
@@ -192,4 +215,5 @@ def _store_all(calls: list[DirectCall]) -> None:
         except (StoreError, SubmitUnclear) as error:
             may_pass = isinstance(error, SubmitUnclear | StoreUnavailable)
             kind = StoreUnavailable if may_pass else StoreError
-            raise kind(f"{describe_unstored(calls)} {error}") from error
+            direct_calls = [call for call in calls if isinstance(call, DirectCall)]
+            raise kind(f"{describe_unstored(direct_calls)} {error}") from error

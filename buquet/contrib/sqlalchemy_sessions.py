@@ -163,6 +163,11 @@ def _sqlite_writes(session: Session, pools: Any = StaticPool | SingletonThreadPo
     return counters
 
 
+def has_writes_in_memory() -> bool:
+    """Return whether any session has uncommitted writes in an in-memory database."""
+    return any(map(_sqlite_writes, live_sessions()))
+
+
 @contextmanager
 def _sparing_flushed_rows(scoped: scoped_session[Any], callers: Session) -> Iterator[None]:
     """If a block only reads in memory, keep its session open until the caller's transaction ends.

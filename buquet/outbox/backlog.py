@@ -157,6 +157,7 @@ class Backlog:
         pollers = [
             threading.Thread(target=self._poll, args=[relay], name="buquet-outbox", daemon=True)
             for relay in self._relays
+            if relay.table.can_poll
         ]
         for poller in pollers:
             poller.start()

@@ -11,10 +11,10 @@ from weakref import WeakKeyDictionary
 
 from attrs import define, evolve
 
+from buquet.client.capture import Captured
 from buquet.client.on_commit import Finish, batch_ids_of
 from buquet.client.queue import Queue
 from buquet.client.submit import slow_loops, unique
-from buquet.client.submit.build import Item
 from buquet.clock import SystemClock
 from buquet.core.transitions import Facts
 from buquet.errors import StoreUnavailable
@@ -34,7 +34,13 @@ _transaction_by_connection: WeakKeyDictionary[Any, _Transaction] = WeakKeyDictio
 
 
 def call_for_row(
-    relay: Relay, item: Item, *, row_id: int, backend: str, connection: object, raises: bool = False
+    relay: Relay,
+    call: Captured,
+    *,
+    row_id: int,
+    backend: str,
+    connection: object,
+    raises: bool = False,
 ) -> OutboxCall:
     """Return the call that submits a new row once the transaction of `connection` is committed.
 
@@ -45,12 +51,13 @@ def call_for_row(
         current = _transaction_by_connection[connection] = _Transaction()
     return OutboxCall(
         queue=relay.queue_of(backend),
-        batch_ids=batch_ids_of(item),
-        size=item.size,
+        name=call.name,
+        batch_ids=batch_ids_of(call.item),
+        size=call.item.size,
         relay=relay,
         transaction=current,
         backend=backend,
-        batch_id=unique.key_of(item).batch_id,
+        batch_id=unique.key_of(call.item).batch_id,
         row_id=row_id,
         raises=raises,
     )
@@ -61,6 +68,7 @@ class OutboxCall:
     """A call whose row stays in the outbox if the store is down, or the commit's time is up."""
 
     queue: Queue
+    name: str
     batch_ids: frozenset[str]
     size: int
     _relay: Relay

@@ -35,6 +35,8 @@ class Table(ABC):
     """What a message tells the user to run to submit rows. It may contain `{backend}`."""
     errors: tuple[type[Exception], ...]
     """The exceptions that a query raises if the database fails."""
+    can_poll = True
+    """Whether a background thread may query the table."""
 
     @abstractmethod
     def where(self, **lookups: Any) -> Condition:

@@ -21,10 +21,12 @@ from flask_sqlalchemy import SQLAlchemy
 
 from buquet import CannotCancel, Limit, RetryPolicy, TaskNotFound
 from buquet.contrib.flask import Buquet
+from buquet.contrib.sqlalchemy import Outbox
 
 # These retries last for hours, to outlast an outage.
 buquet = Buquet(max_retries=50, retry_policy=RetryPolicy(initial_seconds=10, max_seconds=300))
 db = SQLAlchemy()
+outbox = Outbox(db.metadata)  # keeps tasks through a crash or an outage of the store
 site = Blueprint("site", __name__)
 
 MAIL_SERVER = Limit("mail server", concurrency=2)  # across all workers
@@ -96,7 +98,7 @@ def create_app():
     app.config["BUQUET_URL"] = "sqlite:///queue.db"  # or s3://my-bucket
     app.config["BUQUET_GIVE_UP_AFTER"] = 5  # seconds that a request waits for the store
     app.config["SQLALCHEMY_DATABASE_URI"] = "sqlite:///club.db"
-    buquet.init_app(app)
+    buquet.init_app(app, outbox=outbox)
     db.init_app(app)
     app.register_blueprint(site)
     with app.app_context():
@@ -124,7 +126,7 @@ def sign_up():
     email = request.form["email"]
     db.session.merge(Member(email=email))
     mail = welcome.using(headers=own_headers(f"Welcome {email}"))
-    buquet.submit_on_commit(mail.prepare(email))  # so there is no mail without a member
+    buquet.submit_on_commit(mail.prepare(email))  # saved with the member, or not at all
     db.session.commit()
     flash("Welcome! A mail is on its way.")
     return redirect(url_for(".index"))

@@ -14,6 +14,7 @@ import pytest
 from attrs import frozen
 from django.db import transaction
 from django.test import TestCase, override_settings
+from sqlalchemy import MetaData, create_engine
 from sqlalchemy.orm import Session
 
 from buquet import (
@@ -64,15 +65,18 @@ class DjangoSite:
 
 
 class SqlAlchemySite:
-    def __init__(self):
-        self.session = Session()
+    def __init__(self, engine=None, outbox=None):
+        self.session = Session(engine)
+        self.outbox = outbox
 
     def atomic(self):
         return self.session.begin(nested=self.session.in_transaction())
 
     def submit(self, number, alias="default", *, padding=0, **options):
         call = add.using(backend=alias, **options).prepare(number, padding)
-        return sqlalchemy.submit_on_commit(call, session=self.session, queue=get_queue(alias))
+        return sqlalchemy.submit_on_commit(
+            call, session=self.session, queue=get_queue(alias), outbox=self.outbox
+        )
 
 
 @pytest.fixture(params=["django", "outbox", "sqlalchemy"])
@@ -116,6 +120,20 @@ def test_a_large_commit_is_stored_in_parallel_with_due_times_in_order(site, call
     due_times = [queue.get(task_id).available_at for task_id in ids]
     assert due_times == sorted(set(due_times))
     assert due_times[-1] <= queue.now()
+
+
+def test_sqlalchemys_outbox_stores_a_large_commit_in_parallel(clock, monkeypatch, request):
+    monkeypatch.setattr(commit, "MAX_SUBMIT_WAIT_SECONDS", 60)  # a busy machine is no outage
+    engine = create_engine("sqlite://")
+    request.addfinalizer(engine.dispose)
+    outbox = sqlalchemy.Outbox(MetaData())
+    outbox.table.create(engine)
+
+    with new_buckets(clock):
+        get_queue().store.hold_until_under_way(range(4, 9))
+        commit_calls(SqlAlchemySite(engine, outbox), 9)
+
+        assert (get_queue().store.most_under_way, stored_numbers()) == (5, list(range(9)))
 
 
 def test_a_large_commit_needs_only_the_required_members_of_a_store(world):

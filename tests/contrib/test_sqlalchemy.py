@@ -30,12 +30,14 @@ from buquet import (
     connect,
 )
 from buquet.contrib.flask import Buquet
-from buquet.contrib.sqlalchemy import submit_on_commit
+from buquet.contrib.sqlalchemy import Outbox, submit_on_commit
 from buquet.store import MemoryStore
 from buquet.testing import FakeClock, FaultyStore
+from tests.support.marks import heavy
 from tests.support.postgres import running_postgres
 
 Base = declarative_base()
+OUTBOX = Outbox(Base.metadata)
 MODES = pytest.mark.parametrize("immediate", [False, True, "eager"])
 
 
@@ -88,7 +90,8 @@ class Program:
         *("flush", "rollback", "undo_savepoint", "close", "fail_flush", "fail_statement"),
     )
 
-    def __init__(self, seed, session):
+    def __init__(self, seed, session, outbox):
+        self.outbox = outbox
         self.chance, self.session = random.Random(seed), session
         self.queue, self.tasks = connect("memory:", clock=FakeClock()), Registry()
         self.tasks.bind(self.queue)
@@ -115,7 +118,9 @@ class Program:
         )
         call = self.job.using(**options).prepare(self.number)
         self.session.add(Row(id=self.number))
-        self.last_id = submit_on_commit(call, session=self.session, queue=self.queue)
+        self.last_id = submit_on_commit(
+            call, session=self.session, queue=self.queue, outbox=self.outbox
+        )
         self.ids[self.number], self.needs[self.number] = self.last_id, options.get("depends_on")
 
     def savepoint(self):
@@ -144,24 +149,36 @@ class Program:
         return getattr(self.session, name)
 
 
-@pytest.mark.each_value_once
 @pytest.mark.long
 @pytest.mark.filterwarnings("ignore::sqlalchemy.exc.SAWarning")  # of steps that make no sense
-@pytest.mark.parametrize("is_scoped", [False, True])
-@pytest.mark.parametrize("database", ["sqlite_with_savepoints", "postgres"])
-def test_random_programs_store_a_task_for_each_row_and_no_other(request, database, is_scoped):
+@pytest.mark.parametrize(
+    ("database", "is_scoped"),
+    [
+        ("sqlite_with_savepoints", False),
+        ("postgres", True),
+        heavy("sqlite_with_savepoints", True),
+        heavy("postgres", False),
+    ],
+)
+@pytest.mark.parametrize("has_outbox", [False, True])
+def test_random_programs_store_a_task_for_each_row_and_no_other(
+    request, database, is_scoped, has_outbox
+):
     engine, total = request.getfixturevalue(database), 0
     for seed in range(100):
         with engine.begin() as connection:
             connection.execute(text("DELETE FROM rows"))
             connection.execute(text("INSERT INTO rows VALUES (-1)"))
         program = Program(
-            seed, scoped_session(sessionmaker(engine)) if is_scoped else Session(engine)
+            seed,
+            scoped_session(sessionmaker(engine)) if is_scoped else Session(engine),
+            OUTBOX if has_outbox else None,
         )
 
         program.run()
 
         assert stored(program.queue) == saved(engine) - {-1}, seed
+        assert OUTBOX.forward(engine, program.queue) == 0, seed
         for task in program.queue.list():
             number, total = task.input["number"], total + 1
             assert program.ids[number] in (task.id, None)

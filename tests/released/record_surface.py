@@ -44,6 +44,7 @@ PATHS = (
     "buquet.contrib.flask.Buquet",
     "buquet.contrib.otel.instrument",
     "buquet.contrib.postgres.PostgresStore",
+    "buquet.contrib.sqlalchemy.Outbox",
     "buquet.contrib.sqlalchemy.submit_on_commit",
     "buquet.errors",
     "buquet.process",

@@ -47,6 +47,8 @@ def prune(
 
     Example: buquet prune --older-than 30d
     """
+    if session.site and not dry_run:
+        session.site.before_prune()
     with session.queue() as queue:
         names = split_names(queue_name)
         select(session, queue, {"queue_name": names})  # it may have to import the functions

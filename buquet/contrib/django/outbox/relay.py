@@ -9,6 +9,7 @@ from contextlib import suppress
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connections
 
+from buquet.client.capture import Captured
 from buquet.client.queue import Queue
 from buquet.client.submit.build import Item
 from buquet.contrib.django.outbox import table
@@ -31,14 +32,14 @@ loggers = Loggers(
 )
 
 
-def add_to_outbox(database: str, backend: str, item: Item) -> OutboxCall:
+def add_to_outbox(database: str, backend: str, call: Captured) -> OutboxCall:
     """Write a task to the outbox, and return the call that submits its row."""
     connection = connections[database]
     now = get_queue(backend).store.clock.now()  # the store's own time may take a request
-    row_id = table.write(database, backend, item, now)
+    row_id = table.write(database, backend, call.item, now)
     return call_for_row(
         relay_of(database),
-        item,
+        call,
         row_id=row_id,
         backend=backend,
         connection=connection,

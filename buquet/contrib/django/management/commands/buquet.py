@@ -72,8 +72,6 @@ class Command(base.QueueCommand):
             with suppress(Exception):  # `import_tasks` raises it again, where it is explained
                 load_site()  # first, since a `tasks` module may bind the site to a queue
         queue = get_queue(given["backend"])
-        if "prune" in arguments and {"--dry-run", "--help"}.isdisjoint(arguments):
-            base.submit_outbox_before_prune(queue)
         site = Site(
             queue,
             base.WORKER_IMPORT_PATH,
@@ -82,6 +80,7 @@ class Command(base.QueueCommand):
             hooks=lambda: base.worker_for_sweep_hooks(given["backend"]),
             relay=lambda: backlog_of(queue).relay(retry_now=True),
             relaying=lambda: backlog_of(queue).relaying(),
+            before_prune=lambda: base.submit_outbox_before_prune(queue),
             checks=lambda: chain(default_store.doctor_checks(queue), doctor_checks()),
             # A file of tasks repeats their types, and a failed import is slow.
             stored_call=partial(_stored_call, given["backend"], cache(_find_django_task)),

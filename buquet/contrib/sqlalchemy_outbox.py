@@ -1,0 +1,103 @@
+"""The transactional outbox for SQLAlchemy. Import `Outbox` from `buquet.contrib.sqlalchemy`."""
+
+from __future__ import annotations
+
+import logging
+
+from sqlalchemy import MetaData
+from sqlalchemy.engine import Connection, Engine
+from sqlalchemy.orm import Session
+
+from buquet.client.capture import Captured
+from buquet.client.queue import Queue
+from buquet.contrib.sqlalchemy_table import SqlAlchemyTable, declare_table
+from buquet.errors import StoreUnavailable, SubmitUnclear
+from buquet.outbox import rows
+from buquet.outbox.backlog import Backlog, due_rows
+from buquet.outbox.commit import OutboxCall, call_for_row
+from buquet.outbox.relay import Loggers, Relay
+
+logger = logging.getLogger("buquet.contrib.sqlalchemy")
+
+BACKEND = "default"
+"""The backend of every row, because this outbox serves one queue."""
+
+
+class Outbox:
+    """Saves tasks in the same transaction as your data, so that a crash can't lose them.
+
+    Create it next to your models, and pass it to `submit_on_commit` or to Flask's `init_app`. A row
+    doesn't name its store, so use a database's outbox with only one queue.
+
+    Args:
+        metadata: your models' metadata, such as `db.metadata` or `Base.metadata`. It gets the table
+            `buquet_outbox`, which your next migration or `create_all` creates.
+
+    Attributes:
+        table: the outbox's `sqlalchemy.Table`.
+
+    Raises:
+        TypeError: if `metadata` is not a `sqlalchemy.MetaData`.
+    """
+
+    def __init__(self, metadata: MetaData) -> None:
+        if not isinstance(metadata, MetaData):
+            raise TypeError(f"Outbox takes a MetaData, such as db.metadata, not {metadata!r}.")
+        self.table = declare_table(metadata)
+
+    def forward(self, engine: Engine | Connection, queue: Queue) -> int:
+        """Submit the tasks that a crash or an outage has left in the outbox.
+
+        A Flask app's workers and sweeps do this for you. Otherwise, call it regularly. Several
+        processes can call it at the same time. A row that can't be submitted is logged once, and
+        kept for a later retry.
+
+        Args:
+            engine: the engine of the database that has the outbox table.
+            queue: the queue to submit to.
+
+        Returns:
+            How many rows it has forwarded.
+
+        Raises:
+            TypeError: if `engine` is not a synchronous engine, or `queue` is not a `Queue`.
+            ConfigurationError: if the database has no outbox table.
+            StoreError: if the store fails. The remaining rows stay in the outbox, as they do after
+                an exception from SQLAlchemy.
+        """
+        if not (isinstance(engine, Engine | Connection) and isinstance(queue, Queue)):
+            raise TypeError(f"forward takes an Engine and a Queue, not {engine!r} and {queue!r}.")
+        relay = relay_of(SqlAlchemyTable(self.table, engine), queue)
+        try:
+            return sum(Backlog(queue, [relay]).submit_in_rounds(relay, due_rows(relay.table)))
+        except SubmitUnclear as error:  # the row's receipt makes it safe to try again
+            raise StoreUnavailable(f"Tasks stay in the outbox: {error.cause}") from error
+
+
+def require_outbox(outbox: object) -> None:
+    """Raise `TypeError` unless the argument `outbox` is an `Outbox` or None."""
+    if not isinstance(outbox, Outbox | None):
+        raise TypeError(f"outbox must be an Outbox, such as Outbox(db.metadata), not {outbox!r}.")
+
+
+def add_to_outbox(outbox: Outbox, session: Session, queue: Queue, call: Captured) -> OutboxCall:
+    """Write a task to the outbox, and return the call that submits its row."""
+    now = queue.store.clock.now()  # the store's own time may take a request
+    values, _receipt = rows.encode(call.item, now)
+    bind = bind_of(outbox, session)
+    table = SqlAlchemyTable(outbox.table, bind)
+    # `session.execute` could flush objects that the caller hasn't finished filling in.
+    connection = session.connection(bind_arguments={"bind": bind})
+    row_id = table.insert(connection, {**values, "backend": BACKEND})
+    relay = relay_of(table, queue)
+    return call_for_row(relay, call, row_id=row_id, backend=BACKEND, connection=session)
+
+
+def bind_of(outbox: Outbox, session: Session) -> Engine | Connection:
+    """Return the engine or connection through which a session writes to an outbox."""
+    return session.get_bind(mapper=None, clause=outbox.table.insert())
+
+
+def relay_of(table: SqlAlchemyTable, queue: Queue) -> Relay:
+    """Return the relay from an outbox table to a queue."""
+    return Relay(table=table, loggers=Loggers(logger, logger, logger), queue_of=lambda _: queue)

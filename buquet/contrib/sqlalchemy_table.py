@@ -1,0 +1,150 @@
+"""Declares the outbox table in SQLAlchemy, and runs its queries."""
+
+# ruff: noqa: D102 -- `Table` documents its methods
+
+from __future__ import annotations
+
+import operator
+import re
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from datetime import datetime
+from typing import Any
+
+import sqlalchemy as sa
+from sqlalchemy.engine import Connection, Engine
+from sqlalchemy.exc import DBAPIError, SQLAlchemyError
+from sqlalchemy.pool import SingletonThreadPool, StaticPool
+
+from buquet.client import hints
+from buquet.clock import SystemClock
+from buquet.errors import ConfigurationError
+from buquet.outbox.table import TABLE_NAME, Condition, Table
+
+_COMPARISON_BY_LOOKUP: dict[str, Callable[[Any, Any], Condition]] = {
+    "": operator.eq,
+    "gt": operator.gt,
+    "gte": operator.ge,
+    "lt": operator.lt,
+    "lte": operator.le,
+    "in": lambda column, values: column.in_(values),
+}
+
+_MISSING_TABLE_CODES = re.compile(r"no such table|42P01|42S02|^\(1146,")
+"""How SQLite, PostgreSQL and the drivers for MariaDB report a missing table."""
+
+_clock = SystemClock()
+
+
+class MissingOutboxTable(ConfigurationError):
+    """Raised if a database has no outbox table."""
+
+
+def declare_table(metadata: sa.MetaData) -> sa.Table:
+    """Add the outbox table to `metadata`, unless it has it. `Row` describes the columns."""
+    from sqlalchemy.dialects.mysql import LONGTEXT  # noqa: PLC0415 -- slow, and only needed here
+
+    # MariaDB's TEXT holds only 64 kB, and its default character set may be Latin-1.
+    long_text = LONGTEXT(charset="utf8mb4")
+    text = sa.Text().with_variant(long_text, "mysql").with_variant(long_text, "mariadb")
+    return sa.Table(
+        TABLE_NAME,
+        metadata,
+        sa.Column("id", sa.BigInteger().with_variant(sa.Integer(), "sqlite"), primary_key=True),
+        sa.Column("created_at", sa.DateTime(), nullable=False),
+        sa.Column("backend", sa.String(255), nullable=False),
+        sa.Column("name", text, nullable=False),
+        sa.Column("batch_id", sa.String(36), nullable=False),
+        sa.Column("call", text, nullable=False),
+        sa.Column("error", text, nullable=False),
+        sa.Column("retry_at", sa.DateTime()),
+        sa.Index(f"ix_{TABLE_NAME}_batch_id", "batch_id"),
+        # If SQLite reused ids, a slow relay would delete a new row in place of a submitted one.
+        sqlite_autoincrement=True,
+        keep_existing=True,
+    )
+
+
+class SqlAlchemyTable(Table):
+    """The outbox table of an engine, or of the connection that a session is bound to."""
+
+    sql_shell = "your database's shell"
+    sweep_command = f"{hints.FLASK_PROGRAM} sweep"
+    errors = (SQLAlchemyError, MissingOutboxTable)
+
+    def __init__(self, table: sa.Table, bind: Engine | Connection) -> None:
+        self._table = table
+        self._bind = bind
+        self.database = bind.engine.url.database or bind.engine.name
+        # On a shared connection, a poll would commit whatever another thread has written so far.
+        self.can_poll = not self.needs_callers_thread()
+
+    def insert(self, connection: Connection, values: dict[str, str]) -> int:
+        """Add a row in the transaction of `connection`, and return its id."""
+        row = {**values, "created_at": self.now(), "error": ""}
+        with self._explaining_missing_table():
+            primary_key: Any = connection.execute(self._table.insert(), row).inserted_primary_key
+        return int(primary_key[0])
+
+    def where(self, **lookups: Any) -> Condition:
+        conditions = []
+        for name, value in lookups.items():
+            column, _, lookup = name.partition("__")
+            conditions.append(_COMPARISON_BY_LOOKUP[lookup](self._table.c[column], value))
+        return sa.and_(sa.true(), *conditions)
+
+    def select(self, condition: Condition, *columns: str, limit: int | None = None) -> list[Any]:
+        query = sa.select(*(self._table.c[name] for name in columns)).where(condition)
+        with self._connected() as connection:
+            return list(connection.execute(query.order_by(self._table.c.id).limit(limit)))
+
+    def count_by_backend(self, condition: Condition) -> dict[str, int]:
+        backend = self._table.c.backend
+        query = sa.select(backend, sa.func.count()).where(condition).group_by(backend)
+        with self._connected() as connection:
+            return {row[0]: row[1] for row in connection.execute(query)}
+
+    def update(self, condition: Condition, **values: Any) -> bool:
+        return self._change(self._table.update().where(condition).values(values))
+
+    def delete(self, row_id: int) -> bool:
+        return self._change(self._table.delete().where(self.where(id=row_id)))
+
+    def now(self) -> datetime:
+        return _clock.now().replace(tzinfo=None)  # in UTC, since only PostgreSQL has time zones
+
+    def is_in_transaction(self) -> bool:
+        return isinstance(self._bind, Connection) and self._bind.in_transaction()
+
+    def needs_callers_thread(self) -> bool:
+        is_in_memory = isinstance(self._bind.engine.pool, StaticPool | SingletonThreadPool)
+        return is_in_memory or isinstance(self._bind, Connection)
+
+    def _change(self, statement: Any) -> bool:
+        with self._connected() as connection:
+            return bool(connection.execute(statement).rowcount)
+
+    @contextmanager
+    def _connected(self) -> Iterator[Connection]:
+        """Yield a connection for one statement. Holding it for longer could exhaust the pool."""
+        with self._explaining_missing_table(), ExitStack() as stack:
+            if isinstance(self._bind, Engine):
+                yield stack.enter_context(self._bind.begin())
+                return
+            if not self.is_in_transaction():
+                stack.enter_context(self._bind.begin())
+            yield self._bind
+
+    @contextmanager
+    def _explaining_missing_table(self) -> Iterator[None]:
+        try:
+            yield
+        except DBAPIError as error:
+            code = getattr(error.orig, "sqlstate", None) or getattr(error.orig, "pgcode", "")
+            if not _MISSING_TABLE_CODES.search(f"{error.orig} {code}"):
+                raise
+            raise MissingOutboxTable(
+                f"Database {self.database!r} has no table {self._table.fullname}. Create it with a "
+                "migration (in Flask: flask db migrate, then flask db upgrade), or call "
+                "outbox.table.create(engine)."
+            ) from error

@@ -1,0 +1,551 @@
+"""The outbox of SQLAlchemy and Flask, on SQLite, PostgreSQL and MariaDB.
+
+`django/test_outbox.py` covers the rules that both frameworks share in more depth.
+"""
+
+import os
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from datetime import datetime, timedelta
+from unittest.mock import Mock, patch
+
+import pytest
+import sqlalchemy as sa
+from alembic.autogenerate import compare_metadata, produce_migrations, render_python_code
+from alembic.migration import MigrationContext
+from alembic.operations import Operations
+from django.db import connections
+from flask import Flask
+from flask_sqlalchemy import SQLAlchemy
+from sqlalchemy.dialects import mysql
+from sqlalchemy.orm import Session, scoped_session, sessionmaker
+
+from buquet import ConfigurationError, StoreUnavailable
+from buquet.contrib.flask import Buquet
+from buquet.contrib.sqlalchemy import Outbox, submit_on_commit
+from buquet.contrib.sqlalchemy_table import SqlAlchemyTable
+from buquet.outbox import backlog, commit, threads
+from tests.support.helpers import wait_until
+from tests.support.mariadb import running_mariadb
+from tests.support.postgres import postgres_server
+
+DEBOUNCE = {"unique": "key", "on_conflict": "debounce"}
+LONG_AGO = datetime.fromisoformat("2020-01-01")
+ON_SQLITE = pytest.mark.parametrize("database", ["sqlite"], indirect=True)
+POOL_OF_ONE = {"poolclass": sa.pool.QueuePool, "pool_size": 1, "max_overflow": 0}
+
+
+@pytest.fixture(scope="module", params=["sqlite", "postgres", "mariadb"])
+def database(request, tmp_path_factory):
+    if request.param == "postgres":
+        driver = "psycopg2" if sa.__version__.startswith("1.") else "psycopg"
+        with postgres_server() as server:
+            yield server.url().replace("postgresql", f"postgresql+{driver}")
+    elif request.param == "mariadb":
+        with running_mariadb():
+            yield f"mysql+pymysql:///site?unix_socket={connections.settings['mariadb']['HOST']}"
+    else:
+        yield f"sqlite:///{tmp_path_factory.mktemp('site')}/site.db?check_same_thread=false"
+
+
+class Site:
+    """A Flask app with an outbox. Unless you say otherwise, its pool has one connection."""
+
+    def __init__(self, stack, config):
+        self.app = Flask(__name__)
+        self.app.config.update({"SQLALCHEMY_ENGINE_OPTIONS": POOL_OF_ONE, **config})
+        self.db = db = SQLAlchemy()
+        self.session = db.session
+        self.Member = type("Member", (db.Model,), {"id": sa.Column(sa.Integer, primary_key=True)})
+        self.outbox = Outbox(db.metadata)
+        self.buquet = Buquet()
+        self.ran = []
+        self.job = self.buquet.task("job")(lambda value: self.ran.append(value))  # noqa: PLW0108
+        self.buquet.init_app(self.app, outbox=self.outbox)
+        db.init_app(self.app)
+        stack.enter_context(self.app.app_context())
+        self.queue = stack.enter_context(self.buquet.queue)
+        self.engine = db.engine
+        stack.callback(self.engine.dispose)
+        db.create_all()
+        stack.callback(db.metadata.drop_all, self.engine)
+        stack.callback(db.session.remove)
+
+    def call(self, value, **options):
+        return self.buquet.submit_on_commit(self.job.using(**options).prepare(value))
+
+    def commit(self, value, **options):
+        task_id = self.call(value, **options)
+        self.session.commit()
+        return task_id
+
+    @contextmanager
+    def store_down(self):
+        fail = Mock(side_effect=StoreUnavailable("down"))
+        with patch.multiple(self.queue.store, get=fail, commit=fail):
+            yield
+
+    def leave_rows(self, *values, **options):
+        with self.store_down():
+            task_ids = [self.call(value, **options) for value in values]
+            self.session.commit()
+        return task_ids
+
+    def rows(self):
+        with self.engine.connect() as connection:
+            return connection.execute(self.outbox.table.select().order_by("id")).all()
+
+    def execute(self, statement):
+        with self.engine.begin() as connection:
+            connection.execute(statement)
+
+    def stored(self):
+        return sorted(task.input["value"] for task in self.queue.list(limit=None))
+
+    def forward(self):
+        return self.outbox.forward(self.engine, self.queue)
+
+    def worker(self):
+        return self.buquet.worker(self.app, check=False)
+
+
+@pytest.fixture
+def new_site(database, url, monkeypatch):
+    monkeypatch.setattr(commit, "MAX_SUBMIT_WAIT_SECONDS", 60)  # a busy machine is no outage
+    monkeypatch.setattr(threads, "QUERY_TIMEOUT_SECONDS", 60)
+    defaults = {"SQLALCHEMY_DATABASE_URI": database, "BUQUET_URL": url}
+    with ExitStack() as stack:
+        yield lambda **config: Site(stack, defaults | config)
+
+
+@pytest.fixture
+def site(new_site):
+    return new_site()
+
+
+def command(app, line):
+    with patch.dict(os.environ), app.app_context():
+        return app.test_cli_runner().invoke(args=["buquet", *line.split()]).output
+
+
+def logged(caplog, level):
+    return [each.getMessage() for each in caplog.records if each.levelname == level]
+
+
+# --- transactions
+
+
+def test_only_committed_calls_become_tasks(site):
+    first = site.call(1)
+    with site.session.begin_nested() as savepoint:
+        site.call(2)
+        savepoint.rollback()
+    with site.session.begin_nested():
+        last = site.call(3, depends_on=first)
+    assert site.stored() == []
+    site.session.commit()
+    site.call(4)
+    site.session.rollback()
+
+    assert (site.rows(), site.stored()) == ([], [1, 3])
+    assert list(site.queue.get(last).depends_on) == [first]
+
+
+@pytest.mark.parametrize("name", ["before_flush", "after_flush", "before_commit", "after_insert"])
+def test_a_listeners_call_is_saved_in_the_transaction(site, name):
+    target = site.Member if name == "after_insert" else site.session()
+    sa.event.listen(target, name, lambda *_: site.call(1))
+
+    site.session.add(site.Member())
+    with site.store_down():
+        site.session.commit()
+
+    assert (site.forward(), site.stored()) == (1, [1])
+
+
+@ON_SQLITE
+def test_a_call_in_an_after_commit_listener_is_submitted_directly(site):
+    sa.event.listen(site.session(), "after_commit", lambda _: site.call(2))
+
+    site.commit(1)
+
+    assert (site.rows(), site.stored()) == ([], [1, 2])
+
+
+@ON_SQLITE
+def test_a_call_flushes_nothing(site):
+    site.session.add(member := site.Member())
+
+    site.call(1)
+
+    assert member in site.session.new
+
+
+@ON_SQLITE
+def test_a_call_without_a_commit_is_warned_of(site, caplog):
+    task_id = site.call(1)
+    site.session.close()
+
+    [warning] = logged(caplog, "WARNING")
+    assert task_id in warning
+
+
+@ON_SQLITE
+def test_an_outage_names_only_the_calls_without_a_row(site):
+    saved = site.call(1)
+    lost = submit_on_commit(site.job.prepare(2), session=site.session, queue=site.queue)
+
+    with site.store_down(), pytest.raises(StoreUnavailable, match=lost) as raised:
+        site.session.commit()
+
+    assert saved not in str(raised.value)
+
+
+@pytest.mark.parametrize("immediate", [False, True, "eager"])
+def test_a_test_can_roll_back_an_outer_transaction(new_site, immediate):
+    site = new_site(BUQUET_URL="memory:", BUQUET_IMMEDIATE=immediate)
+
+    with site.engine.connect() as connection, connection.begin() as outer:
+        site.db.engines[None] = connection
+        site.session.add(site.Member())
+        site.commit(1)
+        assert site.ran == ([1] if immediate else [])
+        site.worker().drain()
+        assert (site.ran, site.session.query(site.Member).count()) == ([1], 1)
+        site.session.remove()
+        outer.rollback()
+
+    site.db.engines[None] = site.engine
+    assert (site.rows(), site.session.query(site.Member).count()) == ([], 0)
+
+
+def test_a_session_may_be_bound_to_a_connection_without_a_transaction(site):
+    with site.engine.connect() as connection, Session(connection) as session:
+        site.buquet.submit_on_commit(site.job.prepare(1), session=session)
+        session.commit()
+        assert not connection.in_transaction()
+
+    assert (site.rows(), site.stored()) == ([], [1])
+
+
+@ON_SQLITE
+def test_a_drain_commits_nothing_in_an_in_memory_database(new_site):
+    site = new_site(SQLALCHEMY_DATABASE_URI="sqlite://", SQLALCHEMY_ENGINE_OPTIONS={})
+    site.leave_rows(1)
+
+    site.call(2)
+    site.worker().drain()
+    site.session.rollback()
+    site.worker().drain()
+
+    assert site.ran == [1]
+
+
+@ON_SQLITE
+def test_no_thread_polls_an_in_memory_database(new_site):
+    site = new_site(SQLALCHEMY_DATABASE_URI="sqlite://", SQLALCHEMY_ENGINE_OPTIONS={})
+    site.leave_rows(1)
+    users = set()
+    sa.event.listen(site.engine, "begin", lambda _: users.add(threading.current_thread()))
+
+    site.worker().run(burst=True)
+
+    assert (site.ran, users) == ([1], {threading.current_thread()})
+
+
+@pytest.mark.parametrize("database", ["sqlite", "postgres"], indirect=True)
+def test_the_queue_may_be_in_the_apps_database(new_site, database):
+    site = new_site(BUQUET_URL=database.partition("?")[0])
+
+    site.leave_rows(1)
+    site.commit(2)
+
+    assert (site.forward(), site.stored()) == (1, [1, 2])
+
+
+@pytest.mark.parametrize("database", ["postgres", "mariadb"], indirect=True)
+def test_neither_commit_nor_relay_waits_for_an_open_transaction(site, database):
+    timeout = "lock_timeout = 1" if "postgres" in database else "innodb_lock_wait_timeout = 0"
+    site.execute(sa.text(f"SET {timeout}"))  # so any wait is an error
+
+    with Session(sa.create_engine(database, poolclass=sa.pool.NullPool)) as other:
+        site.buquet.submit_on_commit(site.job.using(**DEBOUNCE).prepare(0), session=other)
+        site.commit(1, **DEBOUNCE)
+        site.leave_rows(2, **DEBOUNCE)
+
+        assert (site.forward(), site.stored()) == (1, [2])
+
+
+# --- outages
+
+
+def test_a_commit_waits_once_for_a_store_that_hangs(site, monkeypatch, caplog):
+    monkeypatch.setattr(commit, "MAX_SUBMIT_WAIT_SECONDS", 0.05)
+    recovered = threading.Event()
+
+    def hang(change, store=site.queue.store.commit):
+        recovered.wait(60)
+        return store(change)
+
+    with (
+        patch.object(site.queue.store, "commit", hang),
+        patch.object(commit, "wait", wraps=commit.wait) as wait,
+    ):
+        site.call(1)
+        site.commit(2)
+        assert (wait.call_count, len(site.rows())) == (1, 2)
+        recovered.set()
+        wait_until(site.stored)  # the abandoned write takes effect after all
+    site.forward()
+
+    assert (site.stored(), len(logged(caplog, "WARNING"))) == ([1, 2], 1)
+
+
+@ON_SQLITE
+def test_a_commit_succeeds_if_the_database_fails_after_it(site):
+    site.call(1)
+
+    with patch.object(site.engine, "begin", side_effect=sa.exc.TimeoutError):
+        site.session.commit()
+
+    assert (site.forward(), site.stored()) == (1, [1])
+
+
+@ON_SQLITE
+def test_a_database_that_hangs_does_not_hold_up_a_sweep(site, monkeypatch):
+    monkeypatch.setattr(threads, "QUERY_TIMEOUT_SECONDS", 0.05)
+    site.commit(1)
+
+    with site.engine.connect():  # the only connection
+        output = command(site.app, "sweep")
+    threads._timed_out_query_by_database.pop(site.engine.url.database).result()
+
+    assert "expired: 0" in output
+
+
+def test_forward_raises_in_an_outage_and_keeps_the_rows(site):
+    site.leave_rows(1, 2)
+
+    with site.store_down(), pytest.raises(StoreUnavailable):
+        site.forward()
+
+    assert [(row.error, row.retry_at) for row in site.rows()] == [("", None)] * 2
+
+
+@pytest.mark.parametrize("line", ["sweep", "prune --older-than=1d"])
+def test_commands_forward_rows(site, line):
+    site.commit(1)
+    site.leave_rows(2)
+    site.execute(site.outbox.table.update().values(created_at=LONG_AGO))
+    command(site.app, "prune --older-than=1d --dry-run")
+    assert "1 row waiting for over a minute" in command(site.app, "doctor")
+
+    command(site.app, line)
+
+    assert (site.rows(), site.stored()) == ([], [1, 2])
+
+
+def test_a_burst_forwards_rows_and_runs_their_tasks(site):
+    site.leave_rows(1)
+
+    site.worker().run(burst=True)
+
+    assert site.ran == [1]
+
+
+def test_a_running_worker_forwards_rows(site, monkeypatch):
+    monkeypatch.setattr(backlog, "POLL_SECONDS", 0.02)
+    monkeypatch.setattr(commit, "MAX_SUBMIT_WAIT_SECONDS", 0)
+    worker = site.worker()
+
+    with ThreadPoolExecutor() as pool:
+        running = pool.submit(worker.run)
+        try:
+            for value in (1, 2):
+                site.commit(value)
+                wait_until(lambda: not site.rows())
+        finally:
+            worker.stop()
+
+    running.result()
+    assert site.stored() == [1, 2]
+
+
+@ON_SQLITE
+def test_a_worker_in_memory_leaves_the_rows_of_other_processes(site):
+    site.leave_rows(1)
+    site.app.config["BUQUET_URL"] = "memory:"
+
+    site.worker().drain()
+
+    assert len(site.rows()) == 1
+
+
+def test_a_deadline_counts_from_the_call(new_site, clock):
+    site = new_site(BUQUET_CLOCK=clock)
+    deadline = clock.now() + timedelta(seconds=3)
+    [late] = site.leave_rows(1, ttl=3)
+    site.leave_rows(2, ttl=60)
+    clock.advance(seconds=6)
+
+    command(site.app, "sweep")
+
+    assert late in command(site.app, "list --status expired --json")
+    site.worker().drain()
+    assert (site.ran, site.queue.get(late).expires_at) == ([2], deadline)
+
+
+def test_rows_keep_the_order_of_keys_and_dependencies(site, caplog):
+    [last] = site.leave_rows(0)
+    for value in (1, 2, 3):
+        last = site.commit(value, depends_on=last)
+    site.leave_rows(10, 11, 12, **DEBOUNCE)
+    site.leave_rows(20, 21, unique="first", on_conflict="return")
+    site.commit(22, unique="first", on_conflict="return")
+
+    site.forward()
+
+    assert (site.rows(), site.stored()) == ([], [0, 1, 2, 3, 12, 20])
+    assert logged(caplog, "ERROR") == []
+
+
+def test_the_row_of_a_dead_relay_is_taken_over_without_a_duplicate(site, clock, monkeypatch):
+    monkeypatch.setattr(backlog, "_clock", clock)
+    site.leave_rows(1)
+    [row] = site.rows()
+    site.worker().drain()
+    site.execute(site.outbox.table.insert().values({**row._asdict(), "retry_at": LONG_AGO}))
+
+    site.worker().drain()
+
+    assert (site.rows(), site.ran) == ([], [1])
+
+
+@pytest.mark.long
+def test_ten_times_the_rows_take_ten_times_the_reads(site, monkeypatch):
+    monkeypatch.setattr(backlog, "ROWS_PER_PAGE", 20)
+    counts = []
+
+    def select(*arguments, select=SqlAlchemyTable.select, **options):
+        found = select(*arguments, **options)
+        counts[-1] += 1 + len(found)
+        return found
+
+    for size in (40, 400):
+        site.leave_rows(*range(size))
+        counts.append(0)
+        with patch.object(SqlAlchemyTable, "select", select):
+            assert site.forward() == size
+
+    assert counts[1] <= 10 * counts[0]
+
+
+# --- refusals and set-up
+
+
+def test_a_damaged_or_refused_row_is_kept_logged_once_and_reported(site, caplog):
+    gone = site.call(0)
+    site.session.rollback()
+    site.leave_rows(1)
+    site.execute(site.outbox.table.update().values(call="{"))
+    site.commit(2, depends_on=gone)
+    site.leave_rows(3)
+
+    for _ in range(2):
+        site.forward()
+        site.execute(site.outbox.table.update().values(retry_at=LONG_AGO))
+
+    errors = logged(caplog, "ERROR")
+    assert (site.stored(), len(site.rows()), len(errors)) == ([3], 2, 2)
+    report = command(site.app, "doctor")
+    for error in errors:
+        assert error in report
+        site.execute(sa.text(error.rpartition(": ")[2]))
+    assert site.rows() == []
+
+
+def test_a_missing_table_is_explained(site, caplog):
+    site.commit(1)
+    site.outbox.table.drop(site.engine)
+
+    with pytest.raises(ConfigurationError, match="flask db upgrade") as raised:
+        site.call(2)
+    site.session.rollback()
+    with pytest.raises(ConfigurationError, match="flask db upgrade"):
+        site.forward()
+    site.worker().drain()
+
+    assert site.ran == [1]
+    assert str(raised.value) in caplog.text
+    assert str(raised.value) in command(site.app, "doctor")
+
+
+def test_a_generated_migration_creates_a_table_for_any_input_that_reuses_no_id(site):
+    site.outbox.table.drop(site.engine)
+    with site.engine.begin() as connection:
+        context = MigrationContext.configure(connection)
+        code = render_python_code(produce_migrations(context, site.db.metadata).upgrade_ops)
+        exec(f"if True:\n{code}", {"op": Operations(context), "sa": sa, "mysql": mysql})
+        assert compare_metadata(context, site.db.metadata) == []
+    large = "\0💐" * 30_000
+
+    site.commit("")
+    [task_id] = site.leave_rows(large)
+
+    assert [row.id for row in site.rows()] == [2]
+    site.forward()
+    assert site.queue.get(task_id).input == {"value": large}
+
+
+@ON_SQLITE
+@pytest.mark.parametrize("way", ["bind key", "scoped session", "none"])
+def test_a_sweep_finds_the_outboxs_database(site, database, url, way):
+    site.commit(1)
+    site.leave_rows(2)
+    app = Flask(__name__)
+    app.config["BUQUET_URL"] = url
+    metadata = sa.MetaData()
+    if way == "bind key":
+        app.config["SQLALCHEMY_BINDS"] = {"shop": {"url": database, "poolclass": sa.pool.NullPool}}
+        metadata = SQLAlchemy(app).metadatas["shop"]
+    session = scoped_session(sessionmaker(site.engine if way == "scoped session" else None))
+    Buquet().init_app(app, outbox=Outbox(metadata), sessions=[session])
+
+    command(app, "sweep")
+
+    assert site.stored() == ([1] if way == "none" else [1, 2])
+    assert ("sessions=[Session]" in command(app, "doctor")) == (way == "none")
+
+
+@ON_SQLITE
+def test_an_included_extension_uses_the_apps_outbox(site):
+    included = Buquet()
+    site.buquet.include(included)
+
+    with site.store_down():
+        included.submit_on_commit(site.job.prepare(1))
+        site.session.commit()
+
+    assert site.forward() == 1
+
+
+def test_an_app_factory_may_create_the_outbox_repeatedly():
+    metadata = sa.MetaData()
+
+    first, second = Outbox(metadata), Outbox(metadata)
+
+    assert (first.table, len(first.table.indexes)) == (second.table, 1)
+
+
+@ON_SQLITE
+def test_wrong_arguments_are_refused(site):
+    with pytest.raises(TypeError, match="MetaData"):
+        Outbox(site.db)
+    with pytest.raises(TypeError, match="must be an Outbox"):
+        Buquet().init_app(Flask(__name__), outbox=True)
+    with pytest.raises(TypeError, match="must be an Outbox"):
+        submit_on_commit(("job", 1), session=site.session, queue=site.queue, outbox=Outbox)
+    for arguments in [(site.session, site.queue), (site.engine, site.buquet)]:
+        with pytest.raises(TypeError, match="an Engine and a Queue"):
+            site.outbox.forward(*arguments)
