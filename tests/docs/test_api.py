@@ -37,7 +37,12 @@ OWNERS_BY_HEADING = {
     "Worker and TaskContext": ["buquet.Worker", "buquet.TaskContext"],
     "Stats and WorkerRecord": ["buquet.Queue"],
     "Django": ["buquet.contrib.django"],
-    "Flask": ["buquet.contrib.flask.Buquet", "buquet.contrib.flask"],
+    "Flask": [
+        "buquet.contrib.flask.Buquet",
+        "buquet.contrib.flask",
+        "buquet.contrib.sqlalchemy",
+        "buquet.contrib.sqlalchemy.Outbox",
+    ],
 }
 """Where to look up the functions in each section of the overview, apart from `buquet` itself."""
 
