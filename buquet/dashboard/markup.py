@@ -40,8 +40,9 @@ def _escaped(piece: object) -> str:
 
 
 def escape_lines(text: str) -> Markup:
-    """Escape a multi-line text for a `pre` element."""
-    return Markup("\n".join(markup(line) for line in text.split("\n")))
+    """Escape a multi-line text, but keep its line breaks and indentation."""
+    lines = text.replace("\r\n", "\n").expandtabs(4).split("\n")
+    return Markup("\n".join(map(markup, lines)))
 
 
 class _ElementBuilder:

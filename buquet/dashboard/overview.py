@@ -345,7 +345,10 @@ def start_page(views: Iterable[View]) -> Page:
     rows = [_start_page_row(view) for view in views]
     body = markup(
         table("Queues", ("Queue", *START_PAGE_COLUMNS), rows, numbers=START_PAGE_COLUMNS),
-        note("Completed, failed and expired: in the last hour; on S3, as workers report them."),
+        note(
+            "Completed, failed and expired: in the last hour; on S3 and PostgreSQL, as workers "
+            "report them."
+        ),
     )
     return Page(title="Queues", body=body, refresh_after=REFRESH_SECONDS)
 

@@ -149,7 +149,7 @@ def _error_section(found: Task) -> Markup | None:
     if found.last_error is None:
         return None
     trace = _preformatted(found.last_traceback) if found.last_traceback else None
-    text = found.last_error[:MAX_TEXT_CHARACTERS]
+    text = escape_lines(found.last_error[:MAX_TEXT_CHARACTERS])
     return tag.section(tag.h2("Last error"), tag.p(text, class_="error"), trace)
 
 
@@ -176,7 +176,9 @@ def _history_rows(found: Task, now: datetime) -> Iterator[Markup]:
 def _history_detail(name: str, value: object) -> Markup:
     text = str(value)[:MAX_HISTORY_DETAIL_CHARACTERS]
     label = name.replace("_", " ")
-    return tag.div(f"{label}: {text}", class_="error" if name == "error" else None)
+    if name == "error":
+        return tag.div(f"{label}: ", escape_lines(text), class_="error")
+    return tag.div(f"{label}: {text}")
 
 
 # --- dependencies and dependents

@@ -19,7 +19,7 @@ from buquet.core import texts, timing
 from buquet.core.model import Task, TaskStatus, without_unread_payloads
 from buquet.core.times import format_duration
 from buquet.dashboard import filters, widgets
-from buquet.dashboard.markup import Markup, markup, tag
+from buquet.dashboard.markup import Markup, escape_lines, markup, tag
 from buquet.dashboard.page import Page, Redirect, first_value
 from buquet.dashboard.widgets import SortOrder, View, ago, button, hidden_field, short_id, warning
 from buquet.errors import InvalidOptions
@@ -280,7 +280,7 @@ def _details_cell(task: Task, now: datetime) -> Markup:
         tag.div("due ", ago(task.available_at, now), class_="note") if is_early else None,
         tag.div(f"expired: {task.expiry_reason}", class_="note") if task.expiry_reason else None,
         tag.div(reason[:MAX_ERROR_CHARACTERS], class_="note") if reason else None,
-        tag.div(error[:MAX_ERROR_CHARACTERS], class_="error") if error else None,
+        tag.div(escape_lines(error[:MAX_ERROR_CHARACTERS]), class_="error") if error else None,
     )
 
 

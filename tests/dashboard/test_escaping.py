@@ -81,6 +81,22 @@ def test_untrusted_text_is_html_escaped(browser: Browser, queue: Queue) -> None:
     assert "<img src=x onerror=a>" in pages[-1].text
 
 
+def test_line_breaks_and_tabs_in_an_error_are_not_escaped(browser: Browser, queue: Queue) -> None:
+    worker = Worker(queue, check=False)
+
+    @worker.task("import")
+    def fail(title: str) -> None:
+        raise PermanentError(f"{title}:\r\n\t<3>")
+
+    task = queue.submit("import", "Bad rows")
+    worker.drain()
+
+    for url in ("/queue/tasks", f"/queue/tasks/{task.id}"):
+        page = browser.open(url)
+        assert "Bad rows:\n    &lt;3&gt;" in page.html
+        assert "Bad rows:\\" not in page.html
+
+
 @pytest.mark.parametrize(
     "url",
     [
