@@ -211,7 +211,7 @@ def _set_environment_variable(name: str, value: str | None) -> None:
 def _refuse_memory_url(url: str | None) -> None:
     if url is not None and url.startswith("memory:"):
         raise ConfigurationError(
-            "A memory: queue is lost when this command exits. Use an S3 bucket or a SQLite file."
+            "A memory: queue is lost when this command exits. Use S3, SQLite or PostgreSQL."
         )
 
 

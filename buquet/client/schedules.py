@@ -245,6 +245,7 @@ class Schedules:
             self._check_django_arguments(task_type, input)
             call_options = self._options_of_prepared_call(task_type, input, prepared)
             return self._save(name, task_type, input, call_options, options)
+        _refuse_function(task_type)
         is_missing = self._is_missing_from_site(task_type, input)
         schedule = self._save(name, task_type, input, {}, options)
         if is_missing:
@@ -427,6 +428,15 @@ class Schedules:
             StoreError: if the store can't be used. The next call plans the remaining runs.
         """
         return self._planner.plan_all(seconds(ahead, what="ahead"), regularly=regularly)
+
+
+def _refuse_function(given: Any) -> None:
+    """Raise `InvalidOptions` if a function was passed in place of a prepared call."""
+    is_declared = hasattr(given, "prepare")
+    if is_declared or callable(given):
+        name = getattr(given, "__name__", None) or getattr(given, "name", "function")
+        advice = "Pass" if is_declared else "Declare it with @tasks.task of a Registry. Then pass"
+        raise InvalidOptions(f"{name} is not the name of a task type. {advice} {name}.prepare(…).")
 
 
 def _log_cron_warnings(schedule: Schedule) -> Schedule:

@@ -76,7 +76,8 @@ def submit_on_commit(
     if the store fails, `commit` raises a `StoreError` although your data is saved.
 
     If the task is rejected after the commit, for example because its dependency was rolled back,
-    the error is logged. On a bucket, a commit with more than eight calls stores them in parallel.
+    the error is logged. On S3 and PostgreSQL, a commit with more than eight calls stores them in
+    parallel.
 
     The task is submitted when the session commits, even if its connection has an outer transaction
     that may still roll back. On SQLite, savepoints need the set-up that SQLAlchemy describes in

@@ -1,4 +1,4 @@
-"""Stores: memory, SQLite and S3 behind one protocol."""
+"""Stores: memory, SQLite, S3 and PostgreSQL behind one protocol."""
 
 from buquet.store.base import COMMIT_TIME_LIMIT, PAGE, Change, Conflict, Listed, Store, Stored, walk
 from buquet.store.bucket import BucketStore

@@ -346,7 +346,7 @@ def test_a_queue_in_memory_is_refused_since_it_ends_with_the_command(cli: Cli) -
     result = cli("submit", "-t", "a", "--url", "memory:")
 
     assert (result.exit_code, result.stdout) == (2, "")
-    assert "Use an S3 bucket or a SQLite file." in result.stderr
+    assert "Use S3, SQLite or PostgreSQL." in result.stderr
 
 
 @pytest.mark.parametrize(

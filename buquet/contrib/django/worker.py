@@ -134,7 +134,9 @@ class SiteWorker(RelayingWorker):
         if table.is_installed():
             threads += 1  # which relays the outbox
         warn_of_unfit_databases(threads)
-        if warning := default_store.warning_about(self.queue):
+        warning = default_store.warning_about(self.queue)
+        is_quiet_burst = burst and not logger.isEnabledFor(logging.INFO)
+        if warning and not is_quiet_burst:  # cron would email the warning after every burst
             logger.warning("%s", warning)
         with hints.using_program(hints.DJANGO_PROGRAM):
             return super()._run_until(ends_at, burst=burst)

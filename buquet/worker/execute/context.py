@@ -139,7 +139,7 @@ class TaskContext:
             raise WorkerStopping
 
     def report_progress(self, fraction: SupportsFloat, text: str = "", *, data: Any = None) -> None:
-        """Report progress. Others see it within a second on SQLite, and within three on S3.
+        """Report progress. Others see it within a second on SQLite, and within three elsewhere.
 
         This method doesn't wait for the store, so call it as often as you like. The task's next
         attempt finds the last report in `task.last_progress`. A rollback of your database does not

@@ -63,6 +63,10 @@ def test_worker_warns_about_the_default_store_if_debug_is_off(tmp_path: Path, co
     assert output.count(f"{WARNING}, so tasks and schedules are in {tmp_path / 'queue.db'}") == 1
 
 
+def test_a_quiet_burst_does_not_warn_about_the_default_store(tmp_path: Path) -> None:
+    assert WARNING not in output_of(f"{WORKER} --quiet", tmp_path)
+
+
 def test_doctor_warns_about_the_default_store_if_debug_is_off(tmp_path: Path) -> None:
     output_of(WORKER, tmp_path)  # doctor fails for a file that does not exist
 

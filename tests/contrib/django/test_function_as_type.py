@@ -18,7 +18,7 @@ from tests.contrib.django.project.shop.tasks import add, thumbnail
 def test_the_error_says_what_to_pass(function, advice):
     queue = connect("memory:")
 
-    with pytest.raises(InvalidOptions, match=advice):
+    with pytest.raises(InvalidOptions, match=r"[Pp]ass \w+\.prepare\(…\)\.$"):
         queue.schedules.save("nightly", function, every=60)
     with pytest.raises(InvalidOptions, match=advice):
         queue.submit(function)
