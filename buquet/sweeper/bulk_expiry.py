@@ -13,7 +13,7 @@ from buquet.core.commit import Commit, Errors
 from buquet.core.index import EntryState
 from buquet.core.model import Batch, Task, TaskStatus
 from buquet.core.transitions import Facts
-from buquet.errors import BuquetError
+from buquet.errors import BuquetError, StoreUnavailable
 from buquet.ledger.group_reader import GroupRead
 from buquet.ledger.reader import ListedEntry, Loaded
 from buquet.store.abilities import abilities_of
@@ -75,6 +75,10 @@ class BulkExpiry:
                     changes.append(change)
             except BuquetError as error:
                 self._ledger.log_skipped(found.entry.batch_id, error)
+                # In an outage, each further read would wait for its own timeout. A later sweep
+                # visits the rest of the group.
+                if isinstance(error, StoreUnavailable):
+                    break
         if changes:
             self._commit(changes, counts)
 

@@ -6,7 +6,7 @@ from functools import cache, partial
 
 import pytest
 
-from buquet import TaskStatus
+from buquet import StoreUnavailable, TaskStatus
 from buquet.core import keys
 from tests.fleet.fleet import new_fleet
 from tests.fleet.overload import bounded_fan_outs
@@ -205,6 +205,18 @@ def test_new_worker_finds_recent_tasks_before_its_first_scan_reaches_them(count,
         fleet.run(50)
 
         assert fleet.waits.keys() == set(live_ids)
+
+
+@pytest.mark.parametrize("fault", ["refuses", "hangs"])
+def test_sweep_fails_soon_if_postgres_goes_down_during_a_catch_up(fault):
+    with after_weekend("postgres") as monday:
+        # After a hundred tasks, the groups have reached their full size.
+        monday.fleet.database.fault = lambda _: fault if len(monday.hook_calls) > 100 else None
+
+        monday.sweep(monday.hook)
+
+        with pytest.raises(StoreUnavailable):
+            monday.fleet.run(180)
 
 
 @pytest.mark.parametrize(
