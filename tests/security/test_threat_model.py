@@ -14,7 +14,7 @@ TESTS: dict[str, list[str]] = tomllib.loads((FOLDER / "threats.toml").read_text(
 
 
 def test_the_threats_are_those_of_the_manual() -> None:
-    table = (ROOT / "docs" / "security.md").read_text("utf-8").partition("## Threats")[2]
+    table = (ROOT / "docs/internals/threats.md").read_text("utf-8").partition("## Threats")[2]
     _, *threats = re.findall(r"^\| (.+?) \|", table, re.MULTILINE)
 
     assert threats == list(TESTS)
