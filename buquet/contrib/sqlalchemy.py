@@ -198,11 +198,15 @@ def _submit_or_drop(session: Session, transaction: SessionTransaction) -> None:
 
 def _warn_if_dropped_without_rows(state: _Transaction) -> None:
     """Calls that have no rows beside them were probably meant for the commit before."""
-    if not (state.has_flushed or state.had_changes):
+    dropped = state.calls
+    if any(connection.in_transaction() for connection in state.connections):
+        # The outer transaction may still commit the outbox's rows.
+        dropped = [call for call in dropped if isinstance(call, DirectCall)]
+    if dropped and not (state.has_flushed or state.had_changes):
         logger.warning(
             "These tasks were not submitted, since their transaction ended without a commit: %s. "
             "Unless you meant to roll back, call submit_on_commit before the commit.",
-            names_of(state.calls),
+            names_of(dropped),
         )
 
 

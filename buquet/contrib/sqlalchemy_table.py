@@ -17,7 +17,7 @@ from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 from sqlalchemy.pool import SingletonThreadPool, StaticPool
 
 from buquet.client import hints
-from buquet.clock import SystemClock
+from buquet.clock import EPOCH, SystemClock
 from buquet.errors import ConfigurationError
 from buquet.outbox.table import TABLE_NAME, Condition, Table
 
@@ -94,7 +94,7 @@ class SqlAlchemyTable(Table):
         return sa.and_(sa.true(), *conditions)
 
     def select(self, condition: Condition, *columns: str, limit: int | None = None) -> list[Any]:
-        query = sa.select(*(self._table.c[name] for name in columns)).where(condition)
+        query = sa.select(*map(self._readable_column, columns)).where(condition)
         with self._connected() as connection:
             return list(connection.execute(query.order_by(self._table.c.id).limit(limit)))
 
@@ -120,6 +120,11 @@ class SqlAlchemyTable(Table):
         is_in_memory = isinstance(self._bind.engine.pool, StaticPool | SingletonThreadPool)
         return is_in_memory or isinstance(self._bind, Connection)
 
+    def _readable_column(self, name: str) -> Any:
+        column = self._table.c[name]
+        is_time = isinstance(column.type, sa.DateTime)
+        return sa.cast(column, _LenientTime()).label(name) if is_time else column
+
     def _change(self, statement: Any) -> bool:
         with self._connected() as connection:
             return bool(connection.execute(statement).rowcount)
@@ -128,12 +133,14 @@ class SqlAlchemyTable(Table):
     def _connected(self) -> Iterator[Connection]:
         """Yield a connection for one statement. Holding it for longer could exhaust the pool."""
         with self._explaining_missing_table(), ExitStack() as stack:
-            if isinstance(self._bind, Engine):
-                yield stack.enter_context(self._bind.begin())
-                return
-            if not self.is_in_transaction():
-                stack.enter_context(self._bind.begin())
-            yield self._bind
+            connection = self._bind
+            if isinstance(connection, Engine):
+                connection = _without_strict_isolation(stack.enter_context(connection.connect()))
+                # An app's listener may have begun a transaction, which we must commit too.
+                stack.enter_context(connection.get_transaction() or connection.begin())
+            elif not connection.in_transaction():
+                stack.enter_context(connection.begin())
+            yield connection
 
     @contextmanager
     def _explaining_missing_table(self) -> Iterator[None]:
@@ -148,3 +155,28 @@ class SqlAlchemyTable(Table):
                 "migration (in Flask: flask db migrate, then flask db upgrade), or call "
                 "outbox.table.create(engine)."
             ) from error
+
+
+class _LenientTime(sa.types.TypeDecorator):  # type: ignore[type-arg]  # not generic in 1.4
+    """Reads a time as text. One damaged time would otherwise fail the query for all rows."""
+
+    impl = sa.String
+    cache_ok = True
+
+    def process_result_value(self, value: str | None, _dialect: object) -> datetime | None:
+        if value is None:
+            return None
+        try:
+            time = datetime.fromisoformat(value)
+        except ValueError:
+            time = EPOCH
+        return time.replace(tzinfo=None)
+
+
+def _without_strict_isolation(connection: Connection) -> Connection:
+    """At PostgreSQL's stricter levels, a relay would fail if another one changed the same row."""
+    options = connection.get_execution_options()
+    level = options.get("isolation_level", connection.default_isolation_level)
+    if connection.dialect.name == "postgresql" and level in ("REPEATABLE READ", "SERIALIZABLE"):
+        return connection.execution_options(isolation_level="READ COMMITTED")
+    return connection

@@ -226,8 +226,11 @@ class _RowPage:
         return self._waited_seconds - seen_at >= CLAIMED_ROW_TAKEOVER_SECONDS
 
     def _write_claim(self, row_id: int, claim: datetime | None) -> bool:
-        unchanged = self._table.where(id=row_id, error="", retry_at=claim)
-        return self._table.update(unchanged, retry_at=self._table.now())
+        claimable = self._table.where(id=row_id, error="")
+        # A takeover doesn't compare the old claim, because a damaged time would never match.
+        if claim is None:
+            claimable &= self._table.where(retry_at=None)
+        return self._table.update(claimable, retry_at=self._table.now())
 
     def release(self, rows: list[Row]) -> None:
         """Give up the claims of rows that were not stored."""

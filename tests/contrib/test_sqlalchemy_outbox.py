@@ -192,6 +192,14 @@ def test_a_call_without_a_commit_is_warned_of(site, caplog):
 
 
 @ON_SQLITE
+def test_a_row_that_an_outer_transaction_commits_is_not_called_dropped(site, caplog):
+    with site.engine.begin() as connection, Session(connection) as session:
+        site.buquet.submit_on_commit(site.job.prepare(1), session=session)
+
+    assert (site.forward(), logged(caplog, "WARNING")) == (1, [])
+
+
+@ON_SQLITE
 def test_an_outage_names_only_the_calls_without_a_row(site):
     saved = site.call(1)
     lost = submit_on_commit(site.job.prepare(2), session=site.session, queue=site.queue)
@@ -277,6 +285,26 @@ def test_neither_commit_nor_relay_waits_for_an_open_transaction(site, database):
         assert (site.forward(), site.stored()) == (1, [2])
 
 
+@pytest.mark.parametrize("database", ["postgres"], indirect=True)
+@pytest.mark.parametrize("is_execution_option", [False, True])
+def test_a_relay_does_not_inherit_a_strict_isolation_level(new_site, is_execution_option):
+    options = {"isolation_level": "SERIALIZABLE"}
+    if is_execution_option:
+        options = {"execution_options": options}
+    site = new_site(SQLALCHEMY_ENGINE_OPTIONS=POOL_OF_ONE | options)
+    levels = []
+
+    @sa.event.listens_for(site.engine, "after_cursor_execute")
+    def note_level(connection, _cursor, statement, *_):
+        if statement.startswith(("INSERT", "DELETE")):
+            levels.append(connection.get_isolation_level())
+
+    site.commit(1)
+    site.commit(2)
+
+    assert levels == ["SERIALIZABLE", "READ COMMITTED"] * 2
+
+
 # --- outages
 
 
@@ -306,7 +334,7 @@ def test_a_commit_waits_once_for_a_store_that_hangs(site, monkeypatch, caplog):
 def test_a_commit_succeeds_if_the_database_fails_after_it(site):
     site.call(1)
 
-    with patch.object(site.engine, "begin", side_effect=sa.exc.TimeoutError):
+    with patch.object(site.engine, "connect", side_effect=sa.exc.TimeoutError):
         site.session.commit()
 
     assert (site.forward(), site.stored()) == (1, [1])
@@ -463,6 +491,29 @@ def test_a_damaged_or_refused_row_is_kept_logged_once_and_reported(site, caplog)
         assert error in report
         site.execute(sa.text(error.rpartition(": ")[2]))
     assert site.rows() == []
+
+
+@pytest.mark.parametrize("column", ["created_at", "retry_at"])
+def test_a_row_with_a_damaged_time_is_forwarded(site, clock, monkeypatch, column):
+    monkeypatch.setattr(backlog, "_clock", clock)
+    damage = {"sqlite": "junk", "postgresql": "infinity", "mysql": "0000-00-00"}[site.engine.name]
+    site.leave_rows(1)
+    site.execute(sa.text(f"UPDATE buquet_outbox SET {column} = '{damage}'"))
+    site.leave_rows(2)
+
+    assert (site.forward(), site.stored()) == (2, [1, 2])
+
+
+def test_a_refused_row_is_retried_after_as_long_as_its_age(site):
+    site.leave_rows(1)
+    [new] = site.rows()
+    age = timedelta(minutes=20)
+    site.execute(site.outbox.table.update().values(call="{", created_at=new.created_at - age))
+
+    site.forward()
+
+    [refused] = site.rows()
+    assert age <= refused.retry_at - new.created_at < 2 * age
 
 
 def test_a_missing_table_is_explained(site, caplog):
