@@ -109,7 +109,7 @@ def test_doctor_does_not_deny_that_a_late_task_is_overdue():
     findings = {finding.check: finding for finding in examine_queue(queue)}
 
     assert findings["deadlines"].level == "warn"
-    assert "that can still run" in findings["due tasks"].text
+    assert "not counting overdue" in findings["due tasks"].text
 
 
 # --- after a sweep

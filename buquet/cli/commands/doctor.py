@@ -172,8 +172,8 @@ def _check_overdue_tasks(queue: Queue, stats: GetStats) -> Iterator[Finding]:
         else:
             advice = "No worker is alive."
         fault = f"A task of type {task_type} has been due since {texts.when(oldest, now)}. {advice}"
-    except_paused = ", except for paused tasks" if found.paused else ""
-    fine = f"No ready task has waited for over five minutes{except_paused}."
+    excepted = "overdue or paused" if found.paused else "overdue"
+    fine = f"No task has waited for over five minutes, not counting {excepted} tasks."
     yield ok_or_problem("due tasks", fault, fine)
     late = total_late(found)
     if late.notice:

@@ -99,9 +99,9 @@ def test_warns_about_missing_workers_waiting_tasks_and_pauses(
 @pytest.mark.parametrize(
     ("pause", "told"),
     [
-        ({"task_type": "email"}, "unless it is paused"),
-        ({"queue_name": "default"}, "unless it is paused"),
-        ({}, "unless it is paused"),
+        ({"task_type": "email"}, "overdue or paused tasks"),
+        ({"queue_name": "default"}, "overdue or paused tasks"),
+        ({}, "overdue or paused tasks"),
         (None, "It waits for its limit."),
     ],
 )
