@@ -253,7 +253,7 @@ class HookRunner(Forkable):
                 return worker.outside_pool
         return None
 
-    def catch_up(self) -> None:
+    def run_or_wait_for_room(self) -> None:
         """Run the current block's calls, or let a worker's hook threads shorten their backlog."""
         if call_queue := self._call_queue():
             call_queue.wait_for_room()

@@ -26,8 +26,8 @@ from buquet.store import PAGE
 from buquet.sweeper.state import SweepState
 
 MAX_BLOCKED_TO_REREAD_ALL = 20
-"""With at most this many blocked batches, a sweep simply reads them all. That is cheaper than
-checking the index for changes."""
+"""With at most this many remembered batches, a sweep ignores this memory. Reading them is cheaper
+than checking the index for changes."""
 
 LIST_COST_IN_GETS = 12
 """How many GET requests cost as much as one LIST request."""

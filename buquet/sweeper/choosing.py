@@ -41,7 +41,8 @@ class Memory:
 
     def note_next_visit(self, batch: Batch, now: datetime) -> None:
         """Remember when a batch next needs to be settled, so that sweeps skip it until then."""
-        # Due tasks may be claimed at any moment by a worker that then dies, so always read them.
+        # A due task gives a time in the past, so this memory never skips it. A worker may claim
+        # the task at any moment, and then die.
         due = index.next_attention_time(batch, self._ledger.workers.leases(batch, now))
         if batch.waiting:
             recheck_at = now + DEPENDENCY_RECHECK_INTERVAL
@@ -84,10 +85,10 @@ def choose_visits(
         if not (entry.is_waiting or _is_left_to_workers(state, entry)):
             place += 1
         # An overdue backlog must not use up the reads that find dead workers' tasks.
-        read_count = place - triage.left_count
+        own_place = place - triage.left_count
         pending = memory.blocked.count_pending(entry, state)
         is_still_blocked = pending is not None
-        if is_still_blocked or not _is_worth_a_visit(state, memory, found, read_count):
+        if is_still_blocked or not _is_worth_a_visit(state, memory, found, own_place):
             state.add_to_backlog(entry, memory.count_not_pending(entry, pending))
         elif catch_up.is_working_on(entry):
             triage.leave_to_catch_up(entry)

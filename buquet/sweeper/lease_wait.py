@@ -27,6 +27,7 @@ class LeaseWait:
     Args:
         stop: ends the wait.
         interval: the time between sweeps during the wait, so that late tasks expire as usual.
+            With `timedelta.max`, as in `buquet sweep`, the next sweep comes after the wait.
     """
 
     def __init__(self, ledger: Ledger, stop: Event | None, interval: timedelta) -> None:

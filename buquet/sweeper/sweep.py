@@ -132,7 +132,7 @@ class Sweep:
         with closing(act_on_each(visit, chosen, threads=self._threads, name="sweep")) as results:
             for result in results:
                 yield result
-                self._state.queue.hooks.catch_up()
+                self._state.queue.hooks.run_or_wait_for_room()
 
     def _repair(self) -> None:
         self._state.report.add(repair_index(self._state.ledger))

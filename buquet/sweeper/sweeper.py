@@ -234,7 +234,7 @@ class Sweeper:
             for step in steps:
                 report.add(step.counts)
                 self._on_progress(step.counts["expired"], max(total, report.expired))
-                self._queue.hooks.catch_up()
+                self._queue.hooks.run_or_wait_for_room()
                 # A systemd timer, for example, starts no other sweep while this one runs.
                 if clock.monotonic() - swept_at >= pause:
                     self._sweep_again(report, ahead)
