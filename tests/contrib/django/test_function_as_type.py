@@ -7,18 +7,18 @@ from tests.contrib.django.project.shop.tasks import add, thumbnail
 
 
 @pytest.mark.parametrize(
-    ("function", "advice"),
+    ("function", "advice", "schedule_advice"),
     [
-        (thumbnail, r"Pass thumbnail\.task_type"),
-        (add, r"add\.prepare\(…\)\[:2\]"),
-        (print, r"Declare it .* print\.task_type"),
+        (thumbnail, r"Pass thumbnail\.task_type", r"Pass thumbnail\.prepare\(…\)\.$"),
+        (add, r"add\.prepare\(…\)\[:2\]", r"Pass add\.prepare\(…\)\.$"),
+        (print, r"Declare it .* print\.task_type", r"Declare it .* print\.prepare\(…\)\.$"),
     ],
     ids=["declared", "django", "undeclared"],
 )
-def test_the_error_says_what_to_pass(function, advice):
+def test_the_error_says_what_to_pass(function, advice, schedule_advice):
     queue = connect("memory:")
 
-    with pytest.raises(InvalidOptions, match=r"[Pp]ass \w+\.prepare\(…\)\.$"):
+    with pytest.raises(InvalidOptions, match=schedule_advice):
         queue.schedules.save("nightly", function, every=60)
     with pytest.raises(InvalidOptions, match=advice):
         queue.submit(function)
