@@ -9,14 +9,11 @@ from scripts.bench import (
     django,
     fleet,
     isolation,
-    limits,
     mechanisms,
     overdue,
-    overload,
     postgres,
     postgres_load,
     process,
-    prompt,
     s3,
     scale,
     site,
@@ -32,19 +29,16 @@ Measure = Callable[[Settings], Iterator[Figure]]
 
 GROUPS: dict[str, Measure] = {
     "fleet": fleet.measure,
-    "prompt": prompt.measure,
     "sqlite": sqlite.measure,
     "site": site.measure,
     "django": django.measure,
     "postgres": postgres.measure,
     "urgent": urgent.measure,
-    "overload": overload.measure,
     "s3": s3.measure,
     "commit": commit.measure,
     "scale": scale.measure,
     "process": process.measure,
     "isolation": isolation.measure,
-    "limits": limits.measure,
     "workflows": workflows.measure,
     "mechanisms": mechanisms.measure,
 }
@@ -57,4 +51,4 @@ WORKLOADS: dict[str, Measure] = {
 }
 """All that can be run by name: the groups, and parts of some."""
 
-ON_SEAWEEDFS = {"fleet", "prompt", "overload", "s3", "commit", "limits"}
+ON_SEAWEEDFS = {"fleet", "s3", "commit"}

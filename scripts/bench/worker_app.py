@@ -9,7 +9,6 @@ from time import perf_counter
 
 from buquet import Queue, Task, TaskContext, Worker, connect
 from scripts.bench.counting import CountingStore
-from scripts.bench.limited_tasks import declare
 from scripts.bench.processes import NOTES, STARTS
 
 
@@ -23,7 +22,6 @@ queue = connect()
 if NOTES in os.environ:
     queue = Queue(CountingStore(queue.store, note))
 worker = Worker(queue)
-declare(worker)
 
 
 @worker.task("noop")

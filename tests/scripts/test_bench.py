@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from attrs import astuple, evolve
 
-from scripts.bench import overdue, overload, scale, site, urgent
+from scripts.bench import overdue, scale, site, urgent
 from scripts.bench.figures import Aim, Beside, Figure, at_least, at_most
 from scripts.bench.report import console, show
 from scripts.bench.settings import FAR_AWAY_MS
@@ -112,14 +112,6 @@ def test_only_a_task_that_starts_has_met_its_deadline(options: list[str], met: i
     figures = ours.run(2)
 
     assert (figures["met"], figures["bulk"]) == (met, 0)
-
-
-@pytest.mark.heavy
-def test_list_of_expired_tasks_accounts_for_all_that_an_overloaded_worker_did_not_run() -> None:
-    figures = overload.buquet("--seconds=1", "--ttl=1").run(400)
-
-    assert figures["expired"] > 0
-    assert figures["unaccounted"] == 0
 
 
 def test_a_table_shows_which_aims_are_met_and_fits_80_columns(
