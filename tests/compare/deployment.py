@@ -149,13 +149,18 @@ class Deployment:
         if plan.background == "import":
             durations = [self._arrivals.uniform(3, 7) for _ in range(30 * sum(plan.threads))]
             fleet.queue.submit_many([("background", seconds) for seconds in durations])
-        if plan.background == "short tasks":  # one backlog in calm, and one that meets the incident
+        if plan.background in ("short tasks", "short batches"):
+            # One backlog in calm, and one that meets the incident.
             self._submit_short_tasks()
             self._after(PHASE_SECONDS["before"] - 0.5, self._submit_short_tasks)
 
     def _submit_short_tasks(self):
-        submit = partial(self.fleet.queue.submit, "background", SHORT_TASK_SECONDS)
-        self._backlogs.append([submit().id for _ in range(SHORT_TASKS)])
+        calls = [("background", SHORT_TASK_SECONDS)] * SHORT_TASKS
+        if self.plan.background == "short batches":
+            tasks = self.fleet.queue.submit_many(calls)
+        else:
+            tasks = [self.fleet.queue.submit(*call) for call in calls]
+        self._backlogs.append([task.id for task in tasks])
 
     def _start_worker(self, number):
         process, worker = self.fleet.add_worker(

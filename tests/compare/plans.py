@@ -40,6 +40,9 @@ DATABASE_WORKLOADS = (
 )
 """The workloads that groups and notifications affect most."""
 
+OTHER_WORKLOADS = (*[{}] * 8, {"background": "short tasks"}, {"background": "short batches"})
+"""A backlog of short tasks shows the throughput. It's slow to simulate, so most plans have none."""
+
 
 class Plan(NamedTuple):
     """A deployment, its traffic, and what goes wrong."""
@@ -99,12 +102,11 @@ def draw(seed, store=None):
     chance = random.Random(f"stores {seed}")
     drawn_store = chance.choice(DATABASES) if chance.random() < 1 / 4 else plan.store
     plan = plan._replace(store=store or drawn_store)
-    if plan.store not in DATABASES:
-        return plan
-    plan = plan._replace(loses_notifications=chance.random() < 1 / 4)
+    is_database = plan.store in DATABASES
+    plan = plan._replace(loses_notifications=is_database and chance.random() < 1 / 4)
     if {"slow hook", *CULPRIT_COUNTS} & set(plan.incidents):  # these need their own workloads
         return plan
-    return plan._replace(**chance.choice(DATABASE_WORKLOADS))
+    return plan._replace(**chance.choice(DATABASE_WORKLOADS if is_database else OTHER_WORKLOADS))
 
 
 def _draw_deployment(seed):

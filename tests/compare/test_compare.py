@@ -63,6 +63,17 @@ def test_only_the_outbox_saves_the_tasks_of_killed_web_processes(runners):
     assert missed("outbox") == 0 < missed("on commit")
 
 
+@pytest.mark.heavy
+def test_backlog_time_shows_the_throughput_of_single_tasks_and_batches_on_s3(runners):
+    for run in runners:
+        single, batched = (
+            run(Plan(background=background, rate=0.5), 0)["before"]["backlog time"]
+            for background in ("short tasks", "short batches")
+        )
+
+        assert 0 < 5 * batched < single < 99
+
+
 def test_crash_is_reported_as_a_regression(last_release, tmp_path, capsys):
     assert main(["--seeds", "1"], copy_package(tmp_path, "1 / 0\n")) == 1
     assert "ZeroDivisionError" in capsys.readouterr().out
