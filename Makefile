@@ -117,9 +117,11 @@ seeds: $(READY) ## Renew the seeds that find the planted faults
 	$(BIN)/python -m tests.simulation --renew
 
 .PHONY: soak
-soak: $(READY) ## Kill workers at random for a minute on each store; no task may be lost
+soak: $(READY) ## Kill workers at random for two minutes on each store; no task may be lost
 	$(BIN)/python scripts/soak.py --seconds 60 --store sqlite
+	$(BIN)/python scripts/soak.py --seconds 60 --store sqlite --with-last-release
 	$(BIN)/python scripts/soak.py --seconds 60 --store seaweedfs
+	$(BIN)/python scripts/soak.py --seconds 60 --store seaweedfs --with-last-release
 	$(BIN)/python scripts/soak.py --seconds 60 --store postgres
 	$(BIN)/python scripts/soak.py --seconds 60 --store postgres --restricted-role --with-last-release
 
