@@ -483,6 +483,10 @@ class TaskTimeout(BaseException):
 
     The attempt is over regardless of what your handler does, and the handler has five seconds to
     clean up. This class doesn't inherit from `Exception`, so `except Exception` won't catch it.
+
+    If a timeout occurs while your handler is in a finalizer, such as `__del__`, Python ignores the
+    `TaskTimeout` and the handler keeps running. The attempt still fails, and the worker starts a
+    replacement thread five seconds later.
     """
 
 

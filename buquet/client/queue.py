@@ -334,10 +334,10 @@ class Queue:
     ) -> Iterator[Task]:
         """Iterate over tasks, most recently changed first, reading them on demand.
 
-        The list is always complete, but on S3 its order is approximate (see docs/operations.md). If
-        you ask for unfinished tasks together with failed, cancelled or expired tasks, the
-        unfinished tasks come first. In a list of only unfinished tasks, starting a task doesn't
-        count as a change.
+        The list is always complete, but on S3 and PostgreSQL its order is approximate (see
+        docs/operations.md). If you ask for unfinished tasks together with failed, cancelled or
+        expired tasks, the unfinished tasks come first. In a list of only unfinished tasks, starting
+        a task doesn't count as a change.
 
         To paginate, slice the iterator, as in `islice(queue.list("failed"), 100, 150)`. Paginating
         with `until` would skip tasks, because many tasks can change at the same moment.
@@ -373,7 +373,7 @@ class Queue:
         """Return each worker's last heartbeat.
 
         A dead worker stays in the list for a while. Use `WorkerRecord.is_lapsed_at` to tell it from
-        a live worker.
+        a live worker, or `Stats.workers` to count the live workers.
         """
         return self.inspector.workers()
 
@@ -507,6 +507,10 @@ class Queue:
 
         With `dependents=True`, a new `ttl` applies to the dependents too. If such a replay is
         interrupted, repeat it.
+
+        Suppose task C was cancelled because its dependencies A and B failed. Replaying A with
+        `dependents=True` leaves C cancelled, so replay B too. Once A or B has been pruned, you
+        can't replay C.
 
         Args:
             task_id: the id of the task.
@@ -917,6 +921,13 @@ def connect(
     **options: Any,
 ) -> Queue:
     """Return the `Queue` in a store. The queue connects when you first use it.
+
+    In immediate mode, each thread runs the tasks that it submits. `on_startup` runs with the first
+    task, and `on_shutdown` runs when the queue is closed or the process exits.
+
+    With `immediate="eager"`, `submit` can still return an unfinished task if the task is paused,
+    held back by a limit, or waiting for a unique task that another thread is running. If the task
+    fails later, the exception is logged instead of raised.
 
     Args:
         url: `s3://bucket/prefix`, `sqlite:///relative.db`, `sqlite:////absolute.db`, `memory:`,

@@ -75,12 +75,18 @@ def submit_on_commit(
     delay and deadline then count from this call. Without an outbox, they count from the commit, and
     if the store fails, `commit` raises a `StoreError` although your data is saved.
 
+    A call in an `after_commit` listener bypasses the outbox, because its transaction has ended. Use
+    a flush listener instead.
+
     If the task is rejected after the commit, for example because its dependency was rolled back,
     the error is logged. On S3 and PostgreSQL, a commit with more than eight calls stores them in
     parallel.
 
     The task is submitted when the session commits, even if its connection has an outer transaction
-    that may still roll back. On SQLite, savepoints need the set-up that SQLAlchemy describes in
+    that may still roll back. That suits tests that roll everything back, but the rollback doesn't
+    remove the task. If only the outer transaction commits, a task in the outbox is forwarded later.
+
+    On SQLite, savepoints need the set-up that SQLAlchemy describes in
     https://docs.sqlalchemy.org/en/20/dialects/sqlite.html.
 
     In immediate mode, the task runs at the end of `commit`. Unless you use Flask, the task can't

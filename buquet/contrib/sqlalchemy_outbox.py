@@ -29,6 +29,14 @@ class Outbox:
     Create it next to your models, and pass it to `submit_on_commit` or to Flask's `init_app`. A row
     doesn't name its store, so use a database's outbox with only one queue.
 
+    The outbox shares a transaction only with data in its own database. For one of
+    Flask-SQLAlchemy's other binds, use `Outbox(db.metadatas["name"])`. If your session has only
+    `binds`, add `outbox.table` to them. If each tenant has a schema, keep one table for all of them
+    with `Outbox(MetaData(schema="public"))`, and add that metadata to your migrations.
+
+    With `Outbox(db.metadata)`, workers look only in that metadata's database. If your own sessions
+    write rows to other databases, call `forward` for their engines.
+
     Args:
         metadata: your models' metadata, such as `db.metadata` or `Base.metadata`. It gets the table
             `buquet_outbox`, which your next migration or `create_all` creates.

@@ -62,6 +62,9 @@ _LOCAL_HOST = re.compile(r"(localhost|127\.0\.0\.1|\[::1\])(:\d+)?", re.IGNORECA
 class Dashboard:
     """A WSGI app that shows queues. Serve it alone, or mount it in another app.
 
+    If a test configures another queue for the Flask extension, an existing dashboard keeps showing
+    the original queue.
+
     Args:
         queues: a queue, or a mapping of names to queues.
         token: a secret that grants access, through a link that ends with `?token=…`.

@@ -119,6 +119,10 @@ class SubmitOptions(CommonOptions, total=False):
 class OnConflict(StrEnum):
     """What happens when you submit a unique task whose key is in use with a different input.
 
+    Submitting the same `unique` key with a different `depends_on` is a conflict, even if the input
+    is the same. An `idempotency_key` ignores `depends_on`, because a retried handler may have
+    submitted the same dependencies again under new ids.
+
     While the existing task waits for its dependencies, `replace` and `debounce` raise
     `UniqueConflict`, unless that task has `on_dependency_failure="run"`.
 

@@ -27,6 +27,9 @@ def assert_submitted(
 ) -> Task:
     """Assert that a task was submitted, regardless of its status, and return the latest match.
 
+    To test a task that has `forget_input`, call `assert_submitted` before the task runs and its
+    input is deleted. That isn't possible in immediate mode, where `submit` runs the task.
+
     Args:
         queue: the queue to search.
         task_type: the task's type or name, or the function that was submitted.

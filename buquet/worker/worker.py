@@ -439,9 +439,17 @@ class Worker(HookDecorators):
         Tasks run one at a time, ordered by priority, then due time, then submission. They don't see
         the caller's context variables.
 
+        If you submit A and then B, and A is retried without a delay, the retry runs before B. A
+        task whose dependencies finish keeps its place too. In both cases, if you have advanced a
+        fake clock since submitting the task, it is queued at the new time. The order is exact only
+        for a process's last 5,000 submits. Immediate mode uses the same order.
+
         Unless you pass `retries`, a drain doesn't wait for tasks that are due later. It waits for a
         shared rate limit if the next start is within a second. Other tasks that a limit holds back
         stay pending.
+
+        If a handler pauses its own task type, `retries` waits for the pause to end only if the same
+        drain ran that handler.
 
         A drain doesn't enforce timeouts, and runs even handlers with `isolate=True` in the calling
         thread. It sends heartbeats only between tasks, so if a task takes more than half the lease,

@@ -32,6 +32,18 @@ class BuquetBackend(QueueConfig, compat.BaseTaskBackend):  # type: ignore[misc]
     Several backends can share a store and a worker. If you pass another `backend` to `using`, the
     task gets that backend's submit defaults, such as `ttl`, but not its handler defaults, such as
     `retry_on`.
+
+    The stored input of a `@task` call holds `task` (the function's path), `args`, `kwargs` and
+    `backend`. `forget_input` removes only the arguments, so `get_result` still works, with empty
+    `args` and `kwargs`.
+
+    Django's `task_enqueued` signal is sent even when a unique task is dropped as a duplicate. It
+    then carries the existing task's `TaskResult`.
+
+    If you override `enqueue` in a subclass, large commits are slower on S3 and PostgreSQL.
+    `submit_on_commit` passes each Django `@task` to your method in turn, instead of storing them in
+    parallel. If you install the outbox, `submit_on_commit` writes tasks straight to its table, and
+    bypasses your method.
     """
 
     task_class = BuquetTask

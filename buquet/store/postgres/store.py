@@ -67,6 +67,10 @@ STALL_SHARE = 0.4
 class PostgresStore(BucketStore, HasAbilities):
     """A store that keeps its objects in one PostgreSQL table, which the first write creates.
 
+    If you wrap `PostgresStore`, or override its `get`, `put`, `list`, `delete` or `commit`, buquet
+    sends every request through your methods. You then get no notifications or grouped commits, and
+    searches have the same limits as on S3.
+
     Args:
         url: a URL such as `postgresql://user:password@host/database`. Its parameters `table` and
             `max_connections` are for buquet, and all others for libpq.

@@ -53,6 +53,11 @@ class S3Store(BucketStore):
     settings. Obsolete index entries are deleted in bulk, by a commit or listing some seconds later.
     Call `flush` to delete them immediately.
 
+    If you pass your own `client`, it keeps its timeouts (60 seconds by default), so `give_up_after`
+    only prevents new requests from starting. Set `max_pool_connections=16` or more, or urllib3
+    warns of a full pool during large commits. Your client also needs more CPU time to connect,
+    because it parses the CA bundle each time.
+
     Args:
         bucket: the name of the bucket.
         prefix: the prefix of all keys, for several queues in one bucket.
