@@ -20,7 +20,8 @@ from tests.docs.reading import ROOT, blocks
 Step = tuple[str, str, str]
 """From which status, by which transition, to which status."""
 
-DOCUMENT = ROOT / "docs" / "guarantees.md"
+GUARANTEES = ROOT / "docs" / "guarantees.md"
+PROTOCOL = ROOT / "docs" / "internals" / "protocol.md"
 ARROW = re.compile(r"^ *(\w+) --> (\w+) : (.+)$", re.MULTILINE)
 FIRST_CELL = re.compile(r"^\| `([a-z ]+)` \|", re.MULTILINE)
 SECOND = timedelta(seconds=1)
@@ -57,7 +58,7 @@ TRANSITIONS: dict[str, Callable[[Task, Facts], Task]] = {
 
 def drawn() -> set[Step]:
     """The steps in the diagram, but for the first."""
-    (diagram,) = blocks(DOCUMENT, "mermaid")
+    (diagram,) = blocks(PROTOCOL, "mermaid")
     return {
         (start, transition, end)
         for start, end, names in ARROW.findall(diagram)
@@ -104,7 +105,8 @@ def test_the_diagram_and_the_table_allow_the_same() -> None:
 
 
 def test_every_status_and_every_move_is_explained() -> None:
-    statuses, _, explained = DOCUMENT.read_text("utf-8").partition("\n## Transitions\n")
+    statuses = GUARANTEES.read_text("utf-8")
+    explained = PROTOCOL.read_text("utf-8").partition("\n## Transitions\n")[2].partition("\n## ")[0]
 
     assert FIRST_CELL.findall(statuses) == list(TaskStatus)
     assert set(FIRST_CELL.findall(explained)) == ALLOWED.keys() | {"create"}
