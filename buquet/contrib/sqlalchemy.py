@@ -75,9 +75,6 @@ def submit_on_commit(
     delay and deadline then count from this call. Without an outbox, they count from the commit, and
     if the store fails, `commit` raises a `StoreError` although your data is saved.
 
-    A call in an `after_commit` listener bypasses the outbox, because its transaction has ended. Use
-    a flush listener instead.
-
     If the task is rejected after the commit, for example because its dependency was rolled back,
     the error is logged. On S3 and PostgreSQL, a commit with more than eight calls stores them in
     parallel.
