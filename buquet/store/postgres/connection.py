@@ -99,6 +99,7 @@ class Connection(psycopg.Connection[Any]):
 
         With a `stall_timeout`, a reused connection must answer the prelude within that time. That
         tells a dead connection from a slow statement or a long upload, which come after it.
+        A pooler is exempt, because it is just as silent while all its connections are busy.
 
         Raises:
             TimeoutError: if the connection is silent for too long.
@@ -112,7 +113,7 @@ class Connection(psycopg.Connection[Any]):
         prepares = statement.may_prepare and self._can_prepare and self.has_pooler is False
         self._send_query(_PRELUDE, [b"%dms" % max(1000 * lock_timeout, 1)], prepares=prepares)
         prelude_timeout = timeout
-        if stall_timeout and self.has_pooler is not None:
+        if stall_timeout and self.has_pooler is False:
             prelude_timeout = min(stall_timeout, timeout)
             libpq.send_flush_request()
         self._send_query(statement.query.encode(), statement.values, prepares=prepares)

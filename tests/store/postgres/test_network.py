@@ -2,6 +2,7 @@
 
 from concurrent.futures import ThreadPoolExecutor
 
+import psycopg
 import pytest
 
 from buquet import StoreAccessDenied, StoreMisconfigured, StoreUnavailable, connect
@@ -12,7 +13,7 @@ from buquet.testing.conformance import at_once
 from tests.store.postgres.proxy import Proxy
 from tests.support.helpers import wait_until
 from tests.support.ports import refusing_port
-from tests.support.postgres import postgres_server
+from tests.support.postgres import pgbouncer, postgres_server
 
 WRITABLE = "?target_session_attrs=read-write"
 
@@ -113,6 +114,31 @@ def test_a_long_upload_is_not_taken_for_a_silent_connection(hasty, proxy):
     hasty.store.put("large", bytes(250_000))
 
     assert len(proxy.clients) == 1
+
+
+@pytest.mark.heavy
+def test_a_write_keeps_its_place_while_it_waits_for_a_busy_pooler(postgres, url, monkeypatch):
+    monkeypatch.setattr(bucket, "READ_TIMEOUT_SECONDS", 20)
+    monkeypatch.setattr(postgres_store, "STALL_SHARE", 0)
+    busy_seconds = 3 * postgres_store.MIN_STALL_SECONDS
+
+    with (
+        pgbouncer(postgres) as port,
+        Proxy(port) as proxy,
+        connect(at_ports(url, proxy.port), give_up_after=20) as queue,
+        psycopg.connect(at_ports(url, port)) as first,
+        psycopg.connect(at_ports(url, port)) as second,
+        ThreadPoolExecutor() as threads,
+    ):
+        queue.submit("first")
+        connection_count = len(proxy.clients)
+        for client in (first, second):  # their transactions fill the pool
+            client.execute("SELECT 1")
+        threads.submit(first.execute, f"SELECT pg_sleep({busy_seconds}); COMMIT")
+
+        queue.submit("mail")
+
+        assert len(proxy.clients) == connection_count
 
 
 @pytest.fixture
