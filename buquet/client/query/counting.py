@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from datetime import datetime, timedelta
@@ -46,6 +47,10 @@ MAX_EXACT_BATCHES = 100
 
 MAX_EXACT_BATCHES_IN_BULK = 3000
 """The same limit for a store that reads in bulk."""
+
+MAX_DECODED_TASKS = 10_000
+"""Above `MAX_EXACT_BATCHES`, a count is estimated if it would have to decode more tasks than this.
+Otherwise, each refresh of the dashboard could take seconds of CPU time."""
 
 _MIXED_BATCHES = ObjectFilter(words=[[b"schedule_at", f'"{FLAT_KEYS}",'.encode()]])
 """Finds the batches whose tasks may differ in due time, or use a feature such as dependencies."""
@@ -214,7 +219,9 @@ class _TaskCounter:
         most = MAX_EXACT_BATCHES_IN_BULK if bulk_reads else MAX_EXACT_BATCHES
         first = list(islice(entries, most + 1))
         if bulk_reads and len(first) <= most:
-            self._count_in_bulk(bulk_reads, first)
+            if not self._count_in_bulk(bulk_reads, first):
+                self.tally = self.tally.empty_copy()
+                self._estimate_from_index(first)
         elif len(first) <= most:
             self._count_by_reading({entry.batch_id for entry in first})
         elif isinstance(self.ledger.store, SqlStore):
@@ -235,24 +242,36 @@ class _TaskCounter:
             backlog.count_batch(batch, self.now, leases)
             self.tally.add(backlog, batch.name, entry_of(batch).limit)
 
-    def _count_in_bulk(self, bulk_reads: BulkReads, entries: list[Entry]) -> None:
-        """Count exactly, but don't download a backlog of new batches whose keys say enough."""
+    def _count_in_bulk(self, bulk_reads: BulkReads, entries: list[Entry]) -> bool:
+        """Count exactly, but don't download a backlog of new batches whose keys say enough.
+
+        Return False, and leave the tally incomplete, if there are too many tasks to decode.
+        """
         clear_keys = set()
+        tasks_left = math.inf
         if len(entries) > MAX_EXACT_BATCHES:
+            tasks_left = MAX_DECODED_TASKS
             clear_keys = {entry.key for entry in entries if self._may_count_by_key(entry)}
             clear_keys -= {each.key for each in bulk_reads.search(keys.READY, _MIXED_BATCHES)}
         distinct = {entry.batch_id: entry for entry in entries}.values()
+        if sum(entry.count for entry in distinct if entry.key not in clear_keys) > tasks_left:
+            return False
         candidates = [
             CandidateBatch(entry.batch_id, self.now, entry, needs_object=entry.key in clear_keys)
             for entry in distinct
         ]
         batches = read_batches(self.ledger, bulk_reads, candidates)
         for entry, (batch, _) in zip(distinct, batches, strict=True):
+            # The keys don't show which batches have changed, or how many finished tasks they hold.
+            tasks_left -= len(batch.tasks) if batch else 0
+            if tasks_left < 0:
+                return False
             self._count_batch(batch)
             if batch is None and entry.key in clear_keys:
                 backlog = Backlog(entry.task_type)
                 backlog.count(entry, self.now)
                 self.tally.add(backlog, entry.name, entry.limit)
+        return True
 
     def _may_count_by_key(self, entry: Entry) -> bool:
         # Keys in older formats lack the exact due time, or the name of the Django function.

@@ -226,6 +226,10 @@ class Tally:
     name_by_limit: dict[str, str] = field(factory=dict)
     """The name of one due or running task of each shared limit, by its key."""
 
+    def empty_copy(self) -> Tally:
+        """Return a new tally for the same task types."""
+        return Tally(self._is_wanted)
+
     def add(self, found: Backlog, name: str, limit: str) -> None:
         """Add the counts in `found` to the task name `name`, and to the limit with key `limit`."""
         self.counts_of(found.task_type, name).unfinished.merge(found)

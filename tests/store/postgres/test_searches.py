@@ -9,6 +9,7 @@ import psycopg
 import pytest
 
 from buquet import Queue, Worker, connect
+from buquet.client.query import counting
 from buquet.clock import EPOCH
 from buquet.store.journal import START_KEY
 from buquet.store.postgres import PostgresStore
@@ -153,6 +154,51 @@ def test_counts_are_exact_with_2000_unfinished_batches(url, queue, tmp_path):
     assert len(statements) <= MAX_STATEMENTS
     with sqlite_copy(url, tmp_path / "queue.db") as sqlite:
         assert stats.by_name == sqlite.stats().by_name
+
+
+@pytest.fixture
+def decoded_sizes(monkeypatch):
+    """Lower the limits for exact counts, and note the size of each batch that a count decodes."""
+    sizes = []
+
+    def read_batches(*arguments, read=counting.read_batches):
+        for batch, size in read(*arguments):
+            sizes.append(len(batch.tasks) if batch else 0)
+            yield batch, size
+
+    monkeypatch.setattr(counting, "read_batches", read_batches)
+    monkeypatch.setattr(counting, "MAX_EXACT_BATCHES", 2)
+    monkeypatch.setattr(counting, "MAX_DECODED_TASKS", 20)
+    return sizes
+
+
+@pytest.mark.parametrize(
+    ("options", "is_estimate"), [({}, False), ({"delay": HOUR}, True), ({"ttl": 240}, True)]
+)
+def test_a_count_does_not_download_a_large_backlog(queue, decoded_sizes, options, is_estimate):
+    queue.submit_many([("mail", n) for n in range(100)], batch_size=10, **options)
+
+    stats = queue.stats()
+
+    assert (stats.is_estimate, stats.unfinished["mail"].pending) == (is_estimate, 100)
+    assert sum(decoded_sizes) == 0
+
+
+def test_a_count_stops_reading_when_many_batches_have_changed(queue, decoded_sizes):
+    tasks = queue.submit_many([("mail", n) for n in range(100)], batch_size=10)
+    queue.cancel_many([task.id for task in tasks[::10]])
+
+    stats = queue.stats()
+
+    assert (stats.is_estimate, stats.unfinished["mail"].pending) == (True, 100)
+    assert sum(decoded_sizes) == 30
+
+
+@pytest.mark.usefixtures("decoded_sizes")
+def test_a_few_batches_are_counted_exactly_whatever_their_size(queue):
+    queue.submit_many([("mail", n) for n in range(100)], batch_size=50, delay=HOUR)
+
+    assert not queue.stats().is_estimate
 
 
 def test_list_does_not_hold_all_large_batches_in_memory(queue, monkeypatch):
