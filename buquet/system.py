@@ -23,6 +23,9 @@ _IS_WINDOWS = sys.platform == "win32"
 MAX_MAIN_THREAD_WAIT_SECONDS = 0.2 if _IS_WINDOWS else math.inf
 """The longest wait for an event in the main thread. On Windows, Ctrl-C does not interrupt it."""
 
+GROUP_EXIT_SECONDS = 0.5
+"""How long a process group gets between SIGTERM and SIGKILL."""
+
 HAS_POSIX_STDERR = not _IS_WINDOWS
 """On Windows, no call tells whether a pipe has room, and a console may garble bytes and colours."""
 
@@ -91,6 +94,14 @@ def kill_process_group(leader_pid: int) -> None:
     """Kill whatever a process from `start_with_socket` has left running, except on Windows."""
     if sys.platform != "win32":
         with suppress(ProcessLookupError, PermissionError):  # macOS refuses a group of zombies
+            # An immediate SIGKILL would keep the resource tracker of `multiprocessing`, which
+            # ignores SIGTERM, from freeing the dead process's shared memory.
+            os.killpg(leader_pid, signal.SIGTERM)
+            clock = SystemClock()
+            kill_at = clock.monotonic() + GROUP_EXIT_SECONDS
+            while clock.monotonic() < kill_at:
+                clock.sleep(0.01)
+                os.killpg(leader_pid, 0)  # raises once the group is empty
             os.killpg(leader_pid, signal.SIGKILL)
 
 
