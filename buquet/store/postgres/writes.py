@@ -29,29 +29,33 @@ GROUP = """WITH written AS (
     SELECT entry, '', $1, modified
     FROM unnest($7::text[], $8::text[]) AS adding (key, entry) JOIN written USING (key)
     ON CONFLICT (key) DO UPDATE SET body = '', etag = $1, modified = excluded.modified
-), dropped AS (
-    DELETE FROM {table} WHERE key = ANY(ARRAY(SELECT entry
-        FROM unnest($9::text[], $10::text[]) AS dropping (key, entry) JOIN written USING (key)))
-) SELECT key FROM written"""
+)"""
 """One INSERT both creates and replaces objects, so it locks them in the order of the arrays. With a
 separate UPDATE, two groups could deadlock. The entries follow once all objects are locked."""
+
+DROPS = """dropped AS (
+    DELETE FROM {table} WHERE key = ANY(ARRAY(SELECT entry
+        FROM unnest($9::text[], $10::text[]) AS dropping (key, entry) JOIN written USING (key)))
+)"""
+"""This needs the DELETE privilege even if it matches no row, and a producer may lack that."""
 
 
 def write_statement(changes: Sequence[Change], etag: str) -> tuple[str, list[str | bytes]]:
     """Return the query and values that make some changes, and give their objects an etag."""
     first = changes[0]
     if len(changes) > 1 or first.add or first.drop or first.modified:
-        return GROUP, [etag, *_group_arrays(sorted(changes, key=attrgetter("key")))]
+        return _group_statement(sorted(changes, key=attrgetter("key")), etag)
     # These simple statements take the server less time to plan.
     if first.if_match:
         return UPDATE, [first.key, first.body, etag, first.if_match]
     return CREATE if first.if_absent else UPSERT, [first.key, first.body, etag]
 
 
-def _group_arrays(changes: Sequence[Change]) -> list[bytes]:
+def _group_statement(changes: Sequence[Change], etag: str) -> tuple[str, list[str | bytes]]:
     owner_by_added = {key: each.key for each in changes for key in each.add if key not in each.drop}
     owner_by_dropped = {key: each.key for each in changes for key in each.drop}
-    return [
+    values: list[str | bytes] = [
+        etag,
         text_array(each.key for each in changes),
         bytea_array(each.body for each in changes),
         text_array(each.if_match or "" for each in changes),
@@ -59,6 +63,8 @@ def _group_arrays(changes: Sequence[Change]) -> list[bytes]:
         text_array(each.key for each in changes if each.if_absent),
         text_array(owner_by_added.values()),
         text_array(owner_by_added),
-        text_array(owner_by_dropped.values()),
-        text_array(owner_by_dropped),
     ]
+    if not owner_by_dropped:
+        return f"{GROUP} SELECT key FROM written", values
+    values += [text_array(owner_by_dropped.values()), text_array(owner_by_dropped)]
+    return f"{GROUP}, {DROPS} SELECT key FROM written", values

@@ -179,6 +179,17 @@ def test_the_manuals_sql_suffices_for_a_role_that_cannot_create_tables(postgres,
     assert script.startswith(CREATE_TABLE.format(table="buquet"))
 
 
+@pytest.mark.parametrize("options", [{}, {"idempotency_key": "a"}, {"unique": "a"}], ids=str)
+def test_a_role_that_cannot_delete_can_submit(postgres, url, role, options):
+    postgres.run(url, CREATE_TABLE.format(table="buquet"))
+    postgres.run(url, f"GRANT SELECT, INSERT, UPDATE ON buquet TO {role}")
+
+    with connect(logged_in(url, f"{role}:hunter2")) as queue:
+        task = queue.submit("mail", **options)
+
+        assert [each.id for each in queue.list("pending")] == [task.id]
+
+
 def test_wildcards_in_a_prefix_are_plain_characters(store):
     for key in ("a_1", "ab1", "a%1", "a\\1"):
         store.put(key, b"")
