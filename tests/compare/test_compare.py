@@ -22,6 +22,9 @@ def last_release():
 @pytest.fixture(scope="module")
 def runners(last_release):
     with runner_for(last_release) as run_old, runner_for(ROOT) as run_new:
+        # If a test started their processes, a failure would kill them, and fail all later tests.
+        for run in (run_old, run_new):
+            run(Plan(rate=0.5), 0)
         yield run_old, run_new
 
 
@@ -118,7 +121,9 @@ def test_lasting_trouble_is_printed_without_failing(capsys):
 @pytest.mark.parametrize("store", ["aws", "sqlite", "postgres"])
 @pytest.mark.parametrize("incident", INCIDENTS)
 def test_each_incident_affects_both_versions(runners, incident, store):
-    plan = Plan(incidents=(incident,), store=store, background="long tasks", rate=0.5)
+    # With notifications, an idle worker's replacement takes over too quickly to change a figure.
+    background = "import" if incident in ("kill", "two kills", "deploy") else "long tasks"
+    plan = Plan(incidents=(incident,), store=store, background=background, rate=0.5)
 
     for run in runners:
         assert run(plan, 0) != run(plan.without_passing_incidents()._replace(delay=0), 0)
