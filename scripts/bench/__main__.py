@@ -28,7 +28,7 @@ def arguments() -> argparse.Namespace:
         "groups",
         metavar="GROUP",
         nargs="*",
-        help=f"{', '.join(GROUPS)}; else all. Or a part of a group: scale.overdue, "
+        help=f"{', '.join(GROUPS)}; else all. Or a part of a group: s3.throughput, scale.overdue, "
         "postgres.polls, postgres.load[.LOAD], or "
         "django.TRIAL[.STORE[.QUEUE]] as in django.speed.postgres and django.kill.sqlite.huey",
     )

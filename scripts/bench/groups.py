@@ -44,6 +44,7 @@ GROUPS: dict[str, Measure] = {
 }
 WORKLOADS: dict[str, Measure] = {
     **GROUPS,
+    "s3.throughput": s3.measure_throughput,
     "scale.overdue": overdue.measure,
     "postgres.polls": postgres.measure_polls,
     **postgres_load.parts(),
@@ -51,4 +52,4 @@ WORKLOADS: dict[str, Measure] = {
 }
 """All that can be run by name: the groups, and parts of some."""
 
-ON_SEAWEEDFS = {"fleet", "s3", "commit"}
+ON_SEAWEEDFS = {"fleet", "s3", "s3.throughput", "commit"}

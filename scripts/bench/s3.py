@@ -33,12 +33,13 @@ from scripts.bench.s3_site import (
 from scripts.bench.s3_start import ROUND_TRIPS, restart, starts_elsewhere, starts_here
 from scripts.bench.settings import FAR_AWAY_MS, Settings
 
+DEFAULT_THREADS = 8
+THROUGHPUT_TASKS = 500
 SINGLE_TASKS = 1500
 SINGLE_THREADS = 32
 ONE_BY_ONE = 200
 TOGETHER = 5000
 BATCHED_TASKS = 20_000
-BATCHED_THREADS = 8
 BATCH = 100
 LATE_TASKS = 100_000
 STARTS_PER_RUN = 4
@@ -51,12 +52,30 @@ def measure(settings: Settings) -> Iterator[Figure]:
         yield _wire_cost(place, settings)
         yield from _single(place, settings)
         yield from _submits(place, settings)
-        yield from _batched(place, settings)
+        yield from _throughput(place, settings)
         yield from _starts(place, settings)
         yield from _restarts(place, settings)
         yield from _sweeps(place, settings)
         yield from _acts(place)
     yield _idle()
+
+
+def measure_throughput(settings: Settings) -> Iterator[Figure]:
+    """Measure only how fast one worker runs a backlog of single tasks, and one of batches."""
+    with site(settings.latency_ms) as place:
+        yield from _throughput(place, settings)
+
+
+def _throughput(place: Site, settings: Settings) -> Iterator[Figure]:
+    tasks = settings.sized(THROUGHPUT_TASKS)
+    for threads in (DEFAULT_THREADS, SINGLE_THREADS):
+        runs = [drain(place, tasks, batch_size=1, threads=threads) for _ in range(settings.runs)]
+        yield Figure(
+            what=f"drain of {tasks:,} single tasks, {threads} threads",
+            unit="tasks/s",
+            runs=tuple(run.rate for run in runs),
+        )
+    yield from _batched(place, settings)
 
 
 def _beside_raw(unit: str, runs: Sequence[float], note: str = "") -> Beside:
@@ -215,12 +234,12 @@ def _batched(place: Site, settings: Settings) -> Iterator[Figure]:
     ours: list[Drain] = []
     floors: list[Spent] = []
     for _ in range(settings.runs):
-        run = drain(place, tasks, batch_size=BATCH, threads=BATCHED_THREADS)
+        run = drain(place, tasks, batch_size=BATCH, threads=DEFAULT_THREADS)
         puts = max(1, round(run.drain.requests["put"] / len(run.keys)))
         ours.append(run)
-        floors.append(raw_drain(place, run.keys, puts=puts, threads=BATCHED_THREADS))
+        floors.append(raw_drain(place, run.keys, puts=puts, threads=DEFAULT_THREADS))
     yield Figure(
-        what=f"drain of {tasks:,} tasks in batches of {BATCH}, {BATCHED_THREADS} threads",
+        what=f"drain of {tasks:,} tasks in batches of {BATCH}, {DEFAULT_THREADS} threads",
         unit="tasks/s",
         runs=tuple(run.rate for run in ours),
         aim=_if_far(settings, at_least(5000)),
