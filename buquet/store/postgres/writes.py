@@ -65,6 +65,6 @@ def _group_statement(changes: Sequence[Change], etag: str) -> tuple[str, list[st
         text_array(owner_by_added),
     ]
     if not owner_by_dropped:
-        return f"{GROUP} SELECT key FROM written", values
+        return f"{GROUP} SELECT key FROM written", values  # noqa: S608 -- of constants
     values += [text_array(owner_by_dropped.values()), text_array(owner_by_dropped)]
-    return f"{GROUP}, {DROPS} SELECT key FROM written", values
+    return f"{GROUP}, {DROPS} SELECT key FROM written", values  # noqa: S608 -- of constants
