@@ -264,6 +264,7 @@ class Client:
 
     def _exchange(self, request):
         """Send a request, and return its response and that response's date."""
+        self._process.check_alive()
         engine = self._cloud.engine
         timeout_at = engine.time + self._timeout
         one_way = (self._cloud.draw_seconds(request) + self._cloud.delay(request)) / 2

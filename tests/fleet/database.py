@@ -135,6 +135,7 @@ class Client(MemoryBucket):
 
     def _exchange(self, request, execute, row_count, timeout):
         """Send a request once. It arrives even if its sender gives up or dies meanwhile."""
+        self._process.check_alive()
         database = self._database
         engine = self._process.engine
         fault = database.fault(request)

@@ -175,6 +175,11 @@ class Process:
         """Die: each of its threads ends where it waits."""
         self.is_dead = True
 
+    def check_alive(self) -> None:
+        """Raise `Crash` if it has died. Otherwise, its threads could write while they unwind."""
+        if self.is_dead:
+            raise Crash
+
     def pause(self, seconds: float) -> None:
         """Stop running for a while, as with SIGSTOP."""
         self.pauses += ((self.engine.time, seconds),)

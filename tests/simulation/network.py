@@ -186,8 +186,7 @@ class SimStore(BucketStore):
     # --- the network
 
     def _call(self, op: str, key: str, act: Callable[[], T], *, is_write: bool = False) -> T:
-        if self.process.is_dead:
-            raise Crash
+        self.process.check_alive()
         if key.startswith((JOURNAL, START_KEY)):
             return self._call_journal(op, key, Call(act, is_write))
         self.calls += 1
@@ -224,8 +223,7 @@ class SimStore(BucketStore):
 
     def _call_doorbell(self, op: str, body: bytes) -> Any:
         """Make a request for the doorbell. It is sent once, and shifts no other call's number."""
-        if self.process.is_dead:
-            raise Crash
+        self.process.check_alive()
         self.doorbell_calls += 1
         among = f"{op} doorbell"
         self._alike[among] += 1
