@@ -12,11 +12,14 @@ import pytest
 
 from buquet import StoreUnavailable
 from buquet.client.submit import build
+from buquet.core import index
 from buquet.core.keys import minute_of, parse_entry
 from buquet.handlers import resolve
 from buquet.store import Conflict, Stored
 from buquet.testing import Crash, FaultyStore
+from tests.simulation.faults.planting import skip
 from tests.support.helpers import World, work
+from tests.support.planted_faults import caught
 
 
 class Held(FaultyStore):
@@ -89,6 +92,82 @@ def test_task_is_found_after_stalled_replay() -> None:
     assert world.runs == [task.id]
 
 
+def entry_minutes(world: World) -> list[int]:
+    """Return the minutes of the entries that the stored batches need."""
+    return [index.entry_of(batch).minute for batch in world.batches() if batch.unfinished]
+
+
+def cancelled_task(world: World) -> str:
+    task = world.queue().submit("ok", 1)
+    world.queue(seed=2).cancel(task.id)
+    return task.id
+
+
+def test_stalled_commit_moves_its_entry_to_where_polls_list() -> None:
+    world = World()
+    task_id = cancelled_task(world)
+
+    world.queue(Held(world), seed=3).replay(task_id)
+
+    assert entry_minutes(world) == [minute_of(world.clock.now())]
+    assert world.missing_entries() == set()
+
+
+class HeldAndCutOff(Held):
+    """After the stop, every further write of a batch fails."""
+
+    def put(
+        self, key: str, body: bytes, *, if_match: str | None = None, if_absent: bool = False
+    ) -> str | Conflict:
+        if key.startswith("tasks/") and self.was_held:
+            raise StoreUnavailable("No route.")
+        return super().put(key, body, if_match=if_match, if_absent=if_absent)
+
+
+def test_stalled_commit_keeps_its_entry_even_if_moving_it_fails(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    world = World()
+    task_id = cancelled_task(world)
+
+    world.queue(HeldAndCutOff(world), seed=3).replay(task_id)
+
+    assert "may take up to an hour to find batch" in caplog.text
+    assert world.missing_entries() == set()
+
+
+class HeldAndOvertaken(Held):
+    """After the stop, another process changes the batch just before its entry is moved."""
+
+    was_overtaken = False
+
+    def put(
+        self, key: str, body: bytes, *, if_match: str | None = None, if_absent: bool = False
+    ) -> str | Conflict:
+        if key.startswith("tasks/") and self.was_held and not self.was_overtaken:
+            self.was_overtaken = True
+            ledger = self.world.queue(seed=4).ledger
+            [batch] = self.world.batches()
+            loaded = ledger.load(batch.id)
+            ledger.commit(loaded, loaded.batch, ledger.facts())
+        return super().put(key, body, if_match=if_match, if_absent=if_absent)
+
+
+@pytest.mark.parametrize("action", ["submit", "replay"])
+def test_stalled_writer_moves_its_entry_even_after_losing_a_race(action: str) -> None:
+    world = World()
+    store = HeldAndOvertaken(world)
+    queue = world.queue(store, seed=3)
+
+    if action == "submit":
+        queue.submit("ok", 1)
+    else:
+        queue.replay(cancelled_task(world))
+
+    assert store.was_overtaken
+    assert entry_minutes(world) == [minute_of(world.clock.now())]
+
+
 class HeldAfterItsRead(FaultyStore):
     """Has the process stopped when it has read a batch; meanwhile another changes that."""
 
@@ -132,3 +211,24 @@ def test_stalled_listing_deletes_no_needed_index_entry() -> None:
 
     assert world.missing_entries() == set()
     assert [each.id for each in world.queue().list("cancelled")] == [task.id]
+
+
+PLANTED_FAULTS = [
+    caught(
+        "a writer that was held up does not write its entries once more",
+        "ledger.ledger.Ledger._rewrite_entries",
+        skip,
+        test_stalled_commit_keeps_its_entry_even_if_moving_it_fails,
+    ),
+    caught(
+        "a commit that was held up is not brought forward",
+        "ledger.ledger.Ledger._try_to_move_entry_to_now",
+        skip,
+        test_stalled_commit_moves_its_entry_to_where_polls_list,
+    ),
+]
+
+
+@pytest.mark.parametrize("fault", PLANTED_FAULTS)
+def test_a_planted_fault_is_found(request, fault):
+    fault.assert_fails_its_test(request)

@@ -116,12 +116,6 @@ add(
     f"{LEDGER}._try_to_move_entry_to_now",
     skip,
 )
-add(
-    "G2",
-    "a writer that was held up does not write its entries once more",
-    f"{LEDGER}._rewrite_entries",
-    skip,
-)
 
 
 # --- the index
