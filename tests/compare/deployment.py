@@ -170,13 +170,24 @@ class Deployment:
         worker.task("urgent", **FEATURES[self.plan.feature])(self.fleet.handle)
         worker.task("culprit")(lambda seconds: self._crash(number, process, seconds))
         worker.queue.on_expired(self._note_expiry)
-        self._start_command(process, partial(worker.run, burst=self.plan.has_bursts))
+        self._start_command(process, partial(self._run_worker, number, worker))
         self._workers[number] = process, worker
+
+    def _run_worker(self, number, worker):
+        try:
+            worker.run(burst=self.plan.has_bursts)
+        except StoreError:  # it has started during an outage
+            self._restart_soon(number)
+            raise
+
+    def _restart_soon(self, number):
+        """Replace a worker as a supervisor would. A burst has to wait for cron instead."""
+        if not self.plan.has_bursts:
+            self._after(RESTART_SECONDS, self._start_unless_running, number)
 
     def _crash(self, number, process, seconds):
         self.fleet.bucket.clock.sleep(seconds)
-        if not self.plan.has_bursts:
-            self._after(RESTART_SECONDS, self._start_unless_running, number)
+        self._restart_soon(number)
         process.die()
         raise Crash
 

@@ -4,6 +4,8 @@ import shutil
 
 import pytest
 
+from buquet import StoreUnavailable, Worker
+from tests.compare import deployment
 from tests.compare.__main__ import main, report
 from tests.compare.comparison import find_lasting_trouble, runner_for, worse_figures
 from tests.compare.plans import INCIDENTS, Plan
@@ -64,6 +66,16 @@ def test_only_the_outbox_saves_the_tasks_of_killed_web_processes(runners):
         return run(Plan(incidents=("kill",), submits=submits), 0)["during"]["missed deadlines"]
 
     assert missed("outbox") == 0 < missed("on commit")
+
+
+def test_worker_that_exits_during_an_outage_is_replaced(monkeypatch):
+    def fail_once(*_, **__):
+        monkeypatch.undo()
+        raise StoreUnavailable("The server doesn't respond.")
+
+    monkeypatch.setattr(Worker, "run", fail_once)
+
+    assert deployment.run(Plan(store="sqlite", rate=0.5))["after"]["missed deadlines"] == 0
 
 
 @pytest.mark.heavy
