@@ -17,6 +17,12 @@ SLACK = {
     "innocent failures": 0,
     "catch-up time": 10,
     "backlog time": 1,
+    # A kill costs anything from none to all of a group's tasks, so allow for half a group.
+    "repeated tasks": 16,
+    "skipped hooks": 16,
+    "failure hook delay": 5,
+    # The tasks that a worker has claimed ahead may start before older tasks that a peer releases.
+    "overtaking": 100,
 }
 """A figure is worse if it exceeds `FACTOR` times the other figure, plus this."""
 

@@ -7,7 +7,9 @@ from functools import partial
 
 from buquet import Limit, Queue, StoreError, Sweeper, Worker
 from buquet.testing import Crash
-from tests.compare.plans import CULPRIT_COUNTS, DATABASES, LASTING_SLOWDOWN
+from tests.compare.backlogs import QuickBacklog
+from tests.compare.outcomes import NEVER, Outcomes
+from tests.compare.plans import AIMED_INCIDENTS, CULPRIT_COUNTS, DATABASES, LASTING_SLOWDOWN
 from tests.compare.web_app import WebApp
 from tests.fleet.capacity import Queueing, Throttling
 from tests.fleet.fleet import PRICES, new_fleet
@@ -36,8 +38,9 @@ RESTART_SECONDS = 2
 SECONDS_BETWEEN_CULPRITS = 20
 EXPORT_SECONDS = 30
 
-NEVER = 99
-"""The delay that is recorded for a start or a hook that hasn't happened when the run ends."""
+LONG_SUSPECT_SECONDS = 3600
+LONG_SUSPECT_CRASHES = 3
+"""With the default retries, the attempt after these crashes is the last."""
 
 STORES_WITH_CAPACITY = {"queueing": Queueing, "throttling": Throttling}
 FEATURES = {"none": {}, "limit": {"limit": Limit("api", concurrency=6)}, "fair": {"fair": True}}
@@ -60,7 +63,12 @@ class Deployment:
         self._ends_at = defaultdict(float)
         self._on_next_read = []
         self._backlogs = []
-        Worker(fleet.queue).task("urgent", **FEATURES[plan.feature])(fleet.handle)
+        self._outcomes = Outcomes(fleet)
+        self._quick_backlog = QuickBacklog(
+            fleet, plan, self._outcomes, kill=self._kill, deploy=self._deploy
+        )
+        fleet.handler = self._outcomes.handle
+        Worker(fleet.queue).task("urgent", **FEATURES[plan.feature])(fleet.handler)
         if plan.store in STORES_WITH_CAPACITY:
             STORES_WITH_CAPACITY[plan.store](fleet, 100)
         if plan.store in DATABASES:
@@ -76,31 +84,43 @@ class Deployment:
         self._start()
         for number, incident in enumerate(self.plan.incidents):
             delay = PHASE_SECONDS["before"] + number * SECOND_INCIDENT_DELAY
-            self._after(delay, self._begin_incident, incident)
+            is_aimed = incident in AIMED_INCIDENTS
+            begin = self._begin_aimed_incident if is_aimed else self._begin_incident
+            self._after(delay, begin, incident)
         durations = dict(PHASE_SECONDS)
         durations["during"] += self.plan.extra_seconds
         if len(self.plan.incidents) > 1:
             durations["during"] += SECOND_INCIDENT_DELAY
         phases = {phase: self._send_traffic(seconds) for phase, seconds in durations.items()}
         self.fleet.run(max(self.plan.ttl, 60 if self.plan.has_bursts else 20))
+        return self._figures(phases)
+
+    def _figures(self, phases):
+        outcomes = self._outcomes
+        outcomes.read_tasks()
         waits = self.fleet.waits
         figures = {
             phase: {
-                "missed deadlines": sum(task_id not in waits for task_id in ids["urgent"]),
+                "missed deadlines": outcomes.count_missed(ids["urgent"]),
                 "start latency": _percentile_90(waits, ids["plain"]),
                 "hook delay": _percentile_90(self._hook_delays, ids["unserved"]),
                 "cost": round(dollars, 4),
             }
             for phase, (ids, dollars) in phases.items()
         }
-        failed = self.fleet.queue.list(status="failed", limit=None)
         figures["whole run"] = {
-            "innocent failures": sum(task.task_type != "culprit" for task in failed),
+            "innocent failures": outcomes.count_innocent_failures(self._is_meant_to_fail),
+            "repeated tasks": outcomes.count_repeated(),
+            "skipped hooks": outcomes.count_skipped_hooks(),
+            **self._quick_backlog.figures(),
             "catch-up time": round(self._finish_catch_up()),
         }
         for phase, task_ids in zip(("before", "during"), self._backlogs, strict=False):
             figures[phase]["backlog time"] = _percentile_90(waits, task_ids)
         return figures
+
+    def _is_meant_to_fail(self, task):
+        return task.task_type == "culprit" or self._quick_backlog.has_raised(task)
 
     def _finish_catch_up(self):
         """Run until nine tenths of the overdue backlog have had their hooks. Return the time."""
@@ -167,8 +187,12 @@ class Deployment:
             threads=self.plan.threads[number], types=("plain", "background")
         )
         process.machine = self._machine
-        worker.task("urgent", **FEATURES[self.plan.feature])(self.fleet.handle)
+        worker.task("urgent", **FEATURES[self.plan.feature])(self.fleet.handler)
         worker.task("culprit")(lambda seconds: self._crash(number, process, seconds))
+        worker.task("suspect", timeout_seconds=2 * LONG_SUSPECT_SECONDS)(
+            lambda seconds, context: self._run_long_suspect(number, seconds, context)
+        )
+        self._quick_backlog.register(worker, number)
         worker.queue.on_expired(self._note_expiry)
         self._start_command(process, partial(self._run_worker, number, worker))
         self._workers[number] = process, worker
@@ -190,6 +214,21 @@ class Deployment:
         self._restart_soon(number)
         process.die()
         raise Crash
+
+    def _run_long_suspect(self, number, seconds, context):
+        if context.task.lost_count < LONG_SUSPECT_CRASHES:
+            self._after(self.plan.crash_after, self._kill, number)
+        self._outcomes.handle(seconds, context)
+
+    def _kill(self, number):
+        process, _ = self._workers[number]
+        process.die()
+        self._start_worker(number)
+
+    def _deploy(self, number):
+        process, worker = self._workers[number]
+        self.fleet.engine.start(process, "stop", worker.stop)
+        self._start_worker(number)
 
     def _start_unless_running(self, number):
         process, _ = self._workers[number]
@@ -242,7 +281,7 @@ class Deployment:
 
     def _begin_incident(self, incident, reader=None):
         fleet = self.fleet
-        process, worker = self._workers[0]
+        process, _ = self._workers[0]
         match incident:
             case "hang" | "refusals" | "slow spell" | "lasting slowdown":
                 self._ends_at[incident] = fleet.engine.time + INCIDENT_SECONDS
@@ -252,11 +291,9 @@ class Deployment:
                 (reader or process).pause(INCIDENT_SECONDS)
             case "kill" | "two kills":
                 self._ends_at["web crashes"] = fleet.engine.time + INCIDENT_SECONDS / 3
-                process.die()
-                self._start_worker(0)
+                self._kill(0)
             case "deploy":
-                fleet.engine.start(process, "stop", worker.stop)
-                self._start_worker(0)
+                self._deploy(0)
             case "spike":
                 self._submit_spike()
             case "crashing task" | "crashing tasks":
@@ -264,6 +301,12 @@ class Deployment:
             case "pause":
                 fleet.queue.pause()
                 self._after(INCIDENT_SECONDS, fleet.queue.resume)
+
+    def _begin_aimed_incident(self, incident):
+        if incident == "long suspect":
+            self.fleet.queue.submit("suspect", LONG_SUSPECT_SECONDS)
+        else:
+            self._quick_backlog.begin(incident)
 
     def _submit_spike(self):
         for _ in range(200):

@@ -26,6 +26,19 @@ INCIDENTS = (
     "slow hook",
 )
 
+AIMED_INCIDENTS = (
+    "kills during a backlog",
+    "kills during hooks",
+    "deploy during a backlog",
+    "tasks turn slow",
+    "long suspect",
+)
+"""These need a particular deployment, which random choices would rarely produce."""
+
+AIMED_SEED_INTERVAL = 7
+"""Every seventh seed has an aimed incident. If this shared a factor with the number of `INCIDENTS`,
+those seeds would always displace the same incidents."""
+
 DATABASES = ("postgres", "postgres-far")
 STORES = ("aws", "aws-slow", "sqlite", "queueing", "throttling", *DATABASES)
 
@@ -68,7 +81,7 @@ class Plan(NamedTuple):
     shares_machine: bool = False
     """Whether the workers run on one machine, where they notice each other's crashes."""
     crash_after: float = 0.05
-    """For how many seconds a culprit runs before it crashes its worker."""
+    """For how many seconds a culprit or a long suspect runs before its worker crashes."""
     extra_seconds: float = 0
     """How much longer than usual the phase `during` lasts."""
     loses_notifications: bool = False
@@ -96,6 +109,8 @@ class Plan(NamedTuple):
 
 def draw(seed, store=None):
     """Return the plan for a seed. Consecutive seeds go through all kinds of incident."""
+    if seed % AIMED_SEED_INTERVAL == 0:
+        return _draw_aimed(seed, store)
     plan = _draw_deployment(seed)
     ways = ["directly"] * 4 + ["on commit", "outbox"]
     plan = plan._replace(submits=random.Random(f"submits {seed}").choice(ways))
@@ -107,6 +122,29 @@ def draw(seed, store=None):
     if {"slow hook", *CULPRIT_COUNTS} & set(plan.incidents):  # these need their own workloads
         return plan
     return plan._replace(**chance.choice(DATABASE_WORKLOADS if is_database else OTHER_WORKLOADS))
+
+
+def _draw_aimed(seed, store):
+    """Return a plan with an aimed incident. Each incident runs on a database every other time."""
+    choice = random.Random(f"aimed {seed}").choice
+    turn = seed // AIMED_SEED_INTERVAL
+    round_number, position = divmod(turn, len(AIMED_INCIDENTS))
+    incident = AIMED_INCIDENTS[position]
+    drawn_store = choice(("sqlite", "sqlite", "aws") if round_number % 2 else DATABASES)
+    plan = Plan(incidents=(incident,), store=store or drawn_store, rate=0.5, ttl=30, seed=seed)
+    match incident:
+        case "kills during a backlog" | "kills during hooks":
+            # Replacements start on other machines, so the claims wait for their leases.
+            threads = choice([(8,), (8, 8)])
+            return plan._replace(threads=threads, ttl=choice([30, 45, 60]), extra_seconds=15)
+        case "tasks turn slow":
+            # A thread that had just taken another task would soon be free to call the hooks.
+            return plan._replace(rate=0, plain_rate=0)
+        case "long suspect":
+            # The phase `during` covers the crashes, and over a minute of the last attempt.
+            crash_after = choice([2, 10])
+            return plan._replace(shares_machine=True, crash_after=crash_after, extra_seconds=100)
+    return plan
 
 
 def _draw_deployment(seed):

@@ -6,9 +6,12 @@ import pytest
 
 from buquet import StoreUnavailable, Worker
 from tests.compare import deployment
-from tests.compare.__main__ import main, report
+from tests.compare.__main__ import DEFAULT_SEED_COUNT, main, report
+from tests.compare.backlogs import TASKS_IN_DEPLOY
 from tests.compare.comparison import find_lasting_trouble, runner_for, worse_figures
-from tests.compare.plans import INCIDENTS, Plan
+from tests.compare.outcomes import Outcomes
+from tests.compare.plans import AIMED_INCIDENTS, DATABASES, INCIDENTS, Plan, draw
+from tests.fleet.fleet import new_fleet
 from tests.released import RELEASES
 from tests.released.code import ROOT, released_package
 
@@ -28,6 +31,22 @@ def runners(last_release):
         for run in (run_old, run_new):
             run(Plan(rate=0.5), 0)
         yield run_old, run_new
+
+
+@pytest.fixture(scope="module")
+def around_large_groups():
+    """Yield runners for 0.10, and for 0.11, which claims up to a hundred tasks ahead."""
+    with (
+        runner_for(released_package("c73faf53")) as run_old,
+        runner_for(released_package("066261b7")) as run_new,
+    ):
+        for run in (run_old, run_new):  # see `runners`
+            run(Plan(rate=0.5), 0)
+        yield run_old, run_new
+
+
+def default_plans(first_seed):
+    return [draw(seed) for seed in range(first_seed, first_seed + DEFAULT_SEED_COUNT)]
 
 
 def copy_package(folder, patch):
@@ -57,6 +76,65 @@ def test_planted_regression_is_printed_with_a_command_to_repeat_it(last_release,
     assert exit_code == 1
     assert "WORSE: hook delay" in printed
     assert f"make compare BASE={RELEASES[-1]} FIRST={SMALL_SEED} SEEDS=1" in printed
+
+
+def test_every_default_run_has_each_incident_and_each_aimed_one_on_both_kinds_of_store():
+    for first_seed in range(0, 10**7, 99_991):
+        plans = default_plans(first_seed)
+        on_database = {plan.incidents[0] for plan in plans if plan.store in DATABASES}
+        elsewhere = {plan.incidents[0] for plan in plans if plan.store not in DATABASES}
+
+        assert on_database | elsewhere == {*INCIDENTS, *AIMED_INCIDENTS}
+        assert on_database & elsewhere >= set(AIMED_INCIDENTS)
+
+
+@pytest.mark.parametrize(
+    ("incident", "phase", "names"),
+    [
+        ("kills during a backlog", "whole run", ["missed deadlines"]),
+        pytest.param(
+            "kills during hooks",
+            "whole run",
+            ["repeated tasks", "skipped hooks"],
+            marks=pytest.mark.heavy,
+        ),
+        ("tasks turn slow", "whole run", ["failure hook delay", "overtaking"]),
+        ("long suspect", "after", ["start latency"]),
+    ],
+)
+def test_aimed_incident_finds_a_released_regression(around_large_groups, incident, phase, names):
+    plans = (plan for plan in default_plans(0) if plan.store in DATABASES)
+    plan = next(plan for plan in plans if plan.incidents == (incident,))
+    old, new = (run(plan, 0) for run in around_large_groups)
+
+    findings = worse_figures([(phase, name) for name in names], lambda _: old, lambda _: new)
+
+    assert [finding.partition(" (")[0] for finding in findings] == names
+
+
+@pytest.mark.heavy
+def test_overtaking_shows_tasks_that_lose_their_place_in_a_deploy(around_large_groups):
+    _, run = around_large_groups
+    plan = Plan(incidents=("deploy during a backlog",), store="postgres", rate=0.5)
+
+    assert run(plan, 0)["whole run"]["overtaking"] > TASKS_IN_DEPLOY / 2
+
+
+def test_task_that_expires_after_its_result_was_lost_has_missed_its_deadline():
+    with new_fleet() as fleet:
+        outcomes = Outcomes(fleet)
+        fleet.handler = outcomes.handle
+        fleet.start()
+        task_ids = [fleet.submit(seconds, ttl=10) for seconds in (0, 30)]
+        fleet.run(8)
+        fleet.processes[0].die()
+        fleet.start()
+        fleet.run(120)
+
+        outcomes.read_tasks()
+
+        assert fleet.waits.keys() == set(task_ids)
+        assert [outcomes.count_missed([task_id]) for task_id in task_ids] == [0, 1]
 
 
 def test_only_the_outbox_saves_the_tasks_of_killed_web_processes(runners):
