@@ -29,7 +29,7 @@ class QuickBacklog:
 
     Args:
         kill: Kills and replaces the worker with a given number.
-        deploy: Stops and replaces the worker with a given number.
+        deploy: Stops the worker with a given number, and replaces it once it has exited.
     """
 
     def __init__(self, fleet, plan, outcomes, *, kill, deploy):

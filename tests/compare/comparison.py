@@ -21,8 +21,8 @@ SLACK = {
     "repeated tasks": 16,
     "skipped hooks": 16,
     "failure hook delay": 5,
-    # The tasks that a worker has claimed ahead may start before older tasks that a peer releases.
-    "overtaking": 100,
+    # On S3, parallel claims let up to about twenty tasks pass an older one.
+    "overtaking": 50,
 }
 """A figure is worse if it exceeds `FACTOR` times the other figure, plus this."""
 

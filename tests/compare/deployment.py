@@ -65,7 +65,7 @@ class Deployment:
         self._backlogs = []
         self._outcomes = Outcomes(fleet)
         self._quick_backlog = QuickBacklog(
-            fleet, plan, self._outcomes, kill=self._kill, deploy=self._deploy
+            fleet, plan, self._outcomes, kill=self._kill, deploy=self._stop_and_restart
         )
         fleet.handler = self._outcomes.handle
         Worker(fleet.queue).task("urgent", **FEATURES[plan.feature])(fleet.handler)
@@ -225,10 +225,11 @@ class Deployment:
         process.die()
         self._start_worker(number)
 
-    def _deploy(self, number):
+    def _stop_and_restart(self, number):
+        # Workers that overlap split a backlog into shares, which would also change its order.
         process, worker = self._workers[number]
         self.fleet.engine.start(process, "stop", worker.stop)
-        self._start_worker(number)
+        self._restart_soon(number)
 
     def _start_unless_running(self, number):
         process, _ = self._workers[number]
@@ -281,7 +282,7 @@ class Deployment:
 
     def _begin_incident(self, incident, reader=None):
         fleet = self.fleet
-        process, _ = self._workers[0]
+        process, worker = self._workers[0]
         match incident:
             case "hang" | "refusals" | "slow spell" | "lasting slowdown":
                 self._ends_at[incident] = fleet.engine.time + INCIDENT_SECONDS
@@ -293,7 +294,8 @@ class Deployment:
                 self._ends_at["web crashes"] = fleet.engine.time + INCIDENT_SECONDS / 3
                 self._kill(0)
             case "deploy":
-                self._deploy(0)
+                fleet.engine.start(process, "stop", worker.stop)
+                self._start_worker(0)
             case "spike":
                 self._submit_spike()
             case "crashing task" | "crashing tasks":
