@@ -1,6 +1,7 @@
 """Incidents that strike while a worker has claimed many quick tasks ahead."""
 
 from functools import partial
+from itertools import cycle
 
 from buquet import PermanentError
 from tests.compare.outcomes import NEVER
@@ -8,11 +9,11 @@ from tests.compare.outcomes import NEVER
 QUICK_SECONDS = 0.003
 SECONDS_BETWEEN_SUBMITS = 0.001
 
-KILL_COUNT = 5
+KILL_COUNT = 6
 """What one kill costs depends on where in a group it falls, so a figure adds up several kills."""
 
 SECONDS_BETWEEN_KILLS = 8
-TASKS_PER_KILL = 200
+TASKS_PER_KILL = 160
 SUCCESS_HOOK_SECONDS = 0.2
 
 TASKS_IN_DEPLOY = 600
@@ -53,9 +54,10 @@ class QuickBacklog:
         self._incident = incident
         match incident:
             case "kills during a backlog":
-                self._repeat_for_each_kill(ttl=self._plan.ttl)
+                # A dead worker's tasks either expire or run again, so each needs its own kills.
+                self._submit_before_each_kill([{}, {"ttl": self._plan.ttl}])
             case "kills during hooks":
-                self._repeat_for_each_kill()
+                self._submit_before_each_kill([{}])
             case "deploy during a backlog":
                 self._submit_until_strike(TASKS_IN_DEPLOY)
             case "tasks turn slow":
@@ -80,14 +82,14 @@ class QuickBacklog:
         """Return whether a task's handler has failed on purpose."""
         return task.id in self._failed_at
 
-    def _repeat_for_each_kill(self, **options):
-        for number in range(KILL_COUNT):
+    def _submit_before_each_kill(self, alternating_options):
+        for number, options in zip(range(KILL_COUNT), cycle(alternating_options)):
             submit = partial(self._submit_until_strike, TASKS_PER_KILL, **options)
             self._after(number * SECONDS_BETWEEN_KILLS, submit)
 
     def _submit_until_strike(self, count, **options):
         # This varies with the network seed, so that repeated runs strike elsewhere in a group.
-        self._steps_until_strike = self._fleet.chance.randrange(30, 130)
+        self._steps_until_strike = self._fleet.chance.randrange(20, 80)
         self._submit([{"seconds": QUICK_SECONDS}] * count, **options)
 
     def _submit_slow_between_quick(self):

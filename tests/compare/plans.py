@@ -134,9 +134,10 @@ def _draw_aimed(seed, store):
     plan = Plan(incidents=(incident,), store=store or drawn_store, rate=0.5, ttl=30, seed=seed)
     match incident:
         case "kills during a backlog" | "kills during hooks":
-            # Replacements start on other machines, so the claims wait for their leases.
+            # Replacements start on other machines, so the claims wait for their leases. A lease
+            # has 40 to 60 seconds left, so tasks with a longer `ttl` would often survive.
             threads = choice([(8,), (8, 8)])
-            return plan._replace(threads=threads, ttl=choice([30, 45, 60]), extra_seconds=15)
+            return plan._replace(threads=threads, ttl=choice([30, 45]), extra_seconds=20)
         case "tasks turn slow":
             # A thread that had just taken another task would soon be free to call the hooks.
             return plan._replace(rate=0, plain_rate=0)

@@ -91,11 +91,11 @@ def test_every_default_run_has_each_incident_and_each_aimed_one_on_both_kinds_of
 @pytest.mark.parametrize(
     ("incident", "phase", "names"),
     [
-        ("kills during a backlog", "whole run", ["missed deadlines"]),
+        ("kills during a backlog", "whole run", ["missed deadlines", "repeated tasks"]),
         pytest.param(
             "kills during hooks",
             "whole run",
-            ["repeated tasks", "skipped hooks"],
+            ["skipped hooks"],
             marks=pytest.mark.heavy,
         ),
         ("tasks turn slow", "whole run", ["failure hook delay", "overtaking"]),
