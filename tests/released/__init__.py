@@ -15,4 +15,5 @@ RELEASES = (
     "f10c27e3",  # 0.8.0, format 3 with the name of a custom store
     "da5b95b1",  # 0.9.0, format 3 with the planned times of scheduled runs
     "c73faf53",  # 0.10.0, format 3, also in a PostgreSQL table
+    "066261b7",  # 0.11.0, format 3, with rows in the SQLAlchemy outbox
 )

@@ -36,6 +36,7 @@ is_0_7_or_later = hasattr(Queue, "on_cancelled")
 is_0_8_or_later = find_spec("buquet.store.plugins") is not None
 is_0_9_or_later = hasattr(Task, "scheduled_for")
 is_0_10_or_later = is_0_9_or_later and find_spec("buquet.contrib.postgres") is not None
+is_0_11_or_later = is_0_10_or_later and find_spec("buquet.contrib.sqlalchemy_outbox") is not None
 
 
 def submit(name, task_type="mail", padding="", **options):
@@ -453,6 +454,68 @@ def fill_a_postgres_table():
         }
 
 
+def leave_rows_in_the_sqlalchemy_outbox():
+    """Return the recording of a fourth queue, with its app's database as SQL."""
+    import sqlalchemy as sa
+    from sqlalchemy.orm import Session
+
+    from buquet.contrib.sqlalchemy import Outbox, submit_on_commit
+    from tests.released.typed_app import ANN, BILL, bill
+
+    shop = Queue(open_store("memory:", clock=clock), by="ann@host")
+    engine = sa.create_engine("sqlite:///shop.db")
+    outbox = Outbox(sa.MetaData())
+    outbox.table.create(engine)
+
+    def call(session, task):
+        return submit_on_commit(task, session=session, queue=shop, outbox=outbox)
+
+    def no_deletes(_connection, _cursor, sql, *_):
+        if sql.startswith("DELETE"):
+            raise Crash
+
+    # The task ends and frees its key, so only the receipt shows that this row is done.
+    sa.event.listen(engine, "before_cursor_execute", no_deletes)
+    with suppress(Crash), Session(engine) as session, session.begin():
+        call(session, ("letter", "stored", {"unique": "stored"}))
+    worker = Worker(shop)
+    worker.task("letter")(lambda input: None)
+    worker.drain()
+
+    shop.submit("letter", "in the way", unique="taken")
+    with Session(engine) as session, session.begin():
+        call(session, ("letter", "refused", {"unique": "taken"}))
+
+    # The session itself never commits, so it submits nothing.
+    with engine.begin() as connection, Session(connection) as session:
+        promised = {"plain": call(session, ("letter", "zoë"))}
+        options = {
+            "delay": timedelta(hours=1),
+            "ttl": timedelta(hours=2),
+            "priority": 7,
+            "retry_policy": RetryPolicy(initial_seconds=11),
+            "headers": {"tenant": "7"},
+            "depends_on": promised["plain"],
+        }
+        promised["options"] = call(session, ("letter", "options", options))
+        promised["large"] = call(session, ("letter", LARGE))
+        promised["typed"] = call(session, bill.prepare(ANN, BILL.lines))
+        promised["forgetting"] = call(session, ("pin", "4711", {"forget_input": "ended"}))
+        for input in ("first draft", "last draft"):
+            call(session, ("letter", input, {"unique": "draft", "on_conflict": "debounce"}))
+        for _ in range(2):
+            call(session, ("letter", "idempotent", {"idempotency_key": "once"}))
+
+    with closing(sqlite3.connect("shop.db")) as database:
+        return {
+            "site": list(database.iterdump()),
+            "promised": promised,
+            "objects": objects_in(shop.store),
+            "tasks": {task.input: plain(task) for task in shop.list()},
+            "reported": plain({"now": clock.now()}),
+        }
+
+
 def crash_halfway():
     """Leave what only a bucket can hold, since it has no transactions: entries without a use."""
 
@@ -498,6 +561,8 @@ def use_features_since_0_6():
         resubmit_a_scheduled_run()
     if is_0_10_or_later:
         recordings["postgres"] = fill_a_postgres_table()
+    if is_0_11_or_later:
+        recordings["sqlalchemy"] = leave_rows_in_the_sqlalchemy_outbox()
     return recordings
 
 

@@ -12,6 +12,7 @@ from uuid import UUID
 
 import django
 import pytest
+import sqlalchemy as sa
 from django.core.management import call_command
 from django.db import connections
 from django.test import modify_settings, override_settings
@@ -19,6 +20,8 @@ from pydantic import BaseModel, Field
 
 from buquet import CannotReplay, Queue, Registry, Sweeper, TaskStatus, UniqueConflict, Worker
 from buquet.client.query.journal_reader import whole_since
+from buquet.contrib.sqlalchemy import Outbox
+from buquet.contrib.sqlalchemy_table import SqlAlchemyTable
 from buquet.core.keys import DOORBELL, LAST_COPY, READY, parse_entry
 from buquet.core.records import Control
 from buquet.store import MemoryStore, journal, walk
@@ -40,6 +43,7 @@ since_0_7 = pytest.mark.parametrize("release", RELEASES[7:])
 since_0_8 = pytest.mark.parametrize("release", RELEASES[8:])
 since_0_9 = pytest.mark.parametrize("release", RELEASES[9:])
 since_0_10 = pytest.mark.parametrize("release", RELEASES[10:])
+since_0_11 = pytest.mark.parametrize("release", RELEASES[11:])
 # Four tests list, write conditionally and delete. The others show nothing more of a store.
 STORES = ["memory", "sqlite", "seaweed"]
 
@@ -717,6 +721,37 @@ def test_a_receipt_keeps_a_row_from_being_submitted_again(old, rows):
     assert not row.exists()
     stored = [task.id for task in old.queue.list(task_type="letter") if task.input == "stored"]
     assert stored == [old.id("with a receipt")]
+
+
+@since_0_11
+def test_sqlalchemy_outbox_rows_are_forwarded_once_and_run_whole(release, tmp_path, monkeypatch):
+    recorded = load("queues", release)["sqlalchemy"]
+    old = OldQueue(recorded, restore.in_memory(recorded, restore.clock_of(recorded)))
+    with closing(sqlite3.connect(tmp_path / "shop.db")) as file:
+        file.executescript("\n".join(recorded["site"]))
+    engine = sa.create_engine(f"sqlite:///{tmp_path}/shop.db", poolclass=sa.pool.NullPool)
+    outbox = Outbox(sa.MetaData())
+    promised, now = recorded["promised"], old.clock.now()
+    old.clock.advance(minutes=5)
+    # The refused row's retry is due by the real clock of the machine that recorded it.
+    monkeypatch.setattr(SqlAlchemyTable, "now", lambda _: datetime.fromisoformat("2100-01-01"))
+
+    assert old.run("letter") == ["in the way"]
+    outbox.forward(engine, old.queue)
+
+    with engine.connect() as connection:
+        assert connection.execute(outbox.table.select()).all() == []
+    assert sorted(old.run("letter")) == [LARGE, "idempotent", "last draft", "refused", "zoë"]
+    task = old.queue.get(promised["options"])
+    assert (task.available_at - now, task.expires_at - now) == (HOUR, 3 * HOUR)
+    assert (task.priority, task.retry_policy.initial_seconds) == (7, 11)
+    assert (task.headers, list(task.depends_on)) == ({"tenant": "7"}, [promised["plain"]])
+    assert old.run("pin") == ["4711"]
+    assert old.queue.get(promised["forgetting"]).is_input_forgotten
+    Worker(old.queue, typed_app.tasks, check=False).drain()
+    assert typed_app.bill.result(old.queue.get(promised["typed"])) == typed_app.BILL
+    old.clock.advance(hours=1)
+    assert old.run("letter") == ["options"]
 
 
 @since_0_3
