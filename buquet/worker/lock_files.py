@@ -4,6 +4,9 @@ A running worker holds an exclusive `flock` on a file, which the kernel releases
 dies. So if you can lock another worker's file, that worker is dead. The file also lists the batches
 and limits that the worker was using, since its last heartbeat lacks the most recent ones.
 
+The file is beside the queue's SQLite file if possible, because a new container shares that
+directory. Otherwise, it is in the temporary directory.
+
 A wrong verdict would run a task twice at the same time, whereas a missed one only leaves the task
 to its lease. So after any error or doubt, this module silently does nothing.
 """
@@ -24,6 +27,7 @@ from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
 from buquet.store import Store
+from buquet.store.base import SqlStore
 from buquet.store.names import OMISSION, full_url_of
 
 if sys.platform != "win32":
@@ -41,15 +45,32 @@ class Holdings(NamedTuple):
     limit_keys: Collection[str] = ()
 
 
+class _Folder(NamedTuple):
+    """A directory for lock files, and how the names of this queue's files begin."""
+
+    path: Path
+    prefix: str = ""
+    queue_file: Path | None = None
+
+    def is_private(self) -> bool:
+        """Return whether only this user, and those who can change the queue, can write to it."""
+        status = self.path.lstat()
+        other_writers = status.st_mode & (stat.S_IWGRP | stat.S_IWOTH)
+        # Kubernetes' `fsGroup`, or `chmod -R` in an entry point, opens up a whole volume.
+        if self.queue_file and (queue := self.queue_file.stat()).st_gid == status.st_gid:
+            other_writers &= ~queue.st_mode
+        return stat.S_ISDIR(status.st_mode) and status.st_uid == os.geteuid() and not other_writers
+
+
 class LockFile:
     """The lock file of one run. `holdings` returns the worker's current holdings."""
 
     def __init__(self, store: Store, worker_id: str, holdings: Callable[[], Holdings]) -> None:
         self._url = full_url_of(store)
-        self._prefix = hashlib.sha256(os.fsencode(self._url)).hexdigest()[:16] + "-"
+        self._store = store
         self._worker_id = worker_id
         self._holdings = holdings
-        self._folder = Path()
+        self._folders: list[_Folder] = []
         self._file: BinaryIO | None = None
         self._header_size = 0
         self._write_lock = threading.Lock()
@@ -60,20 +81,22 @@ class LockFile:
         is_shared_store = self._url != "memory:" and not self._url.endswith(OMISSION)
         with ExitStack() as stack:
             if is_shared_store and sys.platform != "win32":
-                with suppress(OSError):
-                    self._create(stack)
+                self._folders = list(_folders_of(self._store, self._url))
+            for folder in self._folders:
+                if self._file is None:
+                    with suppress(OSError):
+                        self._create(stack, folder)
             yield
 
-    def _create(self, stack: ExitStack) -> None:
-        self._folder = _folder_path()
-        path = self._folder / f"{self._prefix}{self._worker_id}.lock"
+    def _create(self, stack: ExitStack, folder: _Folder) -> None:
+        path = folder.path / f"{folder.prefix}{self._worker_id}.lock"
         # Under its final name, a peer could find the file before it is locked.
         draft = path.with_suffix(".new")
         file = stack.enter_context(_open_new_file(draft))
         try:
             # Check the folder only after creating the file. While it was empty, the folder could
             # have been removed and replaced.
-            if not _is_private(self._folder):
+            if not folder.is_private():
                 return
             _lock(file)
             # If the file system only pretends to lock, every worker would seem dead.
@@ -95,7 +118,7 @@ class LockFile:
             # A peer may have opened the file already, and this worker may run again under its id.
             file.truncate(0)
             path.unlink()
-            self._folder.rmdir()  # fails unless this was the last file
+            path.parent.rmdir()  # fails unless this was the last file
 
     def update(self) -> None:
         """Record the worker's holdings. Call this before writing a claim or taking a slot."""
@@ -111,28 +134,48 @@ class LockFile:
         Its file stays locked meanwhile, so that other starting workers skip it. The file is deleted
         when you ask for the next worker, so it remains if your recovery fails.
         """
-        paths = []
-        if self._file is not None:
-            with suppress(OSError):
-                paths = list(self._folder.glob(f"{self._prefix}*.lock"))
-        for path in paths:
-            with suppress(OSError), path.open("rb") as file:
-                _lock(file)
-                if not os.fstat(file.fileno()).st_nlink:  # a peer has just dealt with it
-                    continue
-                if file.readline() == _header_of(file):
-                    yield path.stem.removeprefix(self._prefix), _parse_holdings(file.readline())
-                path.unlink()
+        if self._file is None:
+            return
+        # The dead worker may have used another folder, for example if it ran an older release.
+        for folder in self._folders:
+            yield from _dead_workers_in(folder)
+
+
+def _dead_workers_in(folder: _Folder) -> Iterator[tuple[str, Holdings]]:
+    try:
+        paths = list(folder.path.glob(f"{folder.prefix}*.lock"))
+        if not folder.is_private():
+            return
+    except OSError:
+        return
+    for path in paths:
+        with suppress(OSError), path.open("rb") as file:
+            _lock(file)
+            if not os.fstat(file.fileno()).st_nlink:  # a peer has just dealt with it
+                continue
+            if file.readline() == _header_of(file):
+                yield path.stem.removeprefix(folder.prefix), _parse_holdings(file.readline())
+            path.unlink()
 
 
 def _lock(file: BinaryIO) -> None:
     fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 
-def _folder_path() -> Path:
+def _folders_of(store: Store, url: str) -> Iterator[_Folder]:
+    """Yield the folders in which a queue's workers may keep their files, the best one first."""
+    if isinstance(store, SqlStore) and url.startswith("sqlite:///"):
+        from buquet.store.sqlite import disk  # noqa: PLC0415 -- Python may lack sqlite3
+
+        file = Path(os.path.realpath(url.removeprefix("sqlite:///")))
+        if disk.filesystem_of(file.parent) in disk.LOCAL_FILESYSTEMS:
+            # A prefix from the URL would differ between containers that mount it elsewhere.
+            yield _Folder(Path(f"{file}-workers-{os.geteuid()}"), queue_file=file)
     # Not `gettempdir`, which falls back to the working directory.
     parent = tempfile.tempdir or os.environ.get("TMPDIR") or "/tmp"  # noqa: S108 -- see `_create`
-    return Path(os.fsdecode(parent), f"buquet-{os.geteuid()}").absolute()
+    prefix = hashlib.sha256(os.fsencode(url)).hexdigest()[:16] + "-"
+    with suppress(OSError):
+        yield _Folder(Path(os.fsdecode(parent), f"buquet-{os.geteuid()}").absolute(), prefix)
 
 
 def _open_new_file(path: Path) -> BinaryIO:
@@ -142,12 +185,6 @@ def _open_new_file(path: Path) -> BinaryIO:
         with suppress(FileNotFoundError):  # a stopping worker has just removed the empty folder
             return path.open("xb", buffering=0)
     raise FileNotFoundError(path)
-
-
-def _is_private(folder: Path) -> bool:
-    status = folder.lstat()
-    can_others_write = status.st_mode & (stat.S_IWGRP | stat.S_IWOTH)
-    return stat.S_ISDIR(status.st_mode) and status.st_uid == os.geteuid() and not can_others_write
 
 
 def _header_of(file: BinaryIO) -> bytes:

@@ -78,9 +78,8 @@ def visiting(site: Path) -> Iterator[Visitor]:
 @pytest.mark.long
 @pytest.mark.parametrize("name", ["django", "flask"])
 def test_the_workers_of_a_site_do_all_that_its_page_says(name: str, tmp_path: Path) -> None:
-    site = shutil.copytree(ROOT / "examples" / name, tmp_path / name)
-    for stale in site.glob("*.db*"):
-        stale.unlink()
+    site = tmp_path / name
+    shutil.copytree(ROOT / "examples" / name, site, ignore=shutil.ignore_patterns("*.db*"))
 
     with visiting(site) as visitor, connect(path=site / "queue.db") as queue:
 

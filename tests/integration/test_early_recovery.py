@@ -12,11 +12,12 @@ import psutil
 import pytest
 
 from buquet import connect
+from tests.released.code import released_package
 from tests.support.marks import heavy
-from tests.support.processes import REPO, await_true, is_gone
+from tests.support.processes import REPO, as_process_1, await_true, is_gone, suspend_between_writes
 
 APP = """
-import os, subprocess, time
+import ctypes, os, subprocess, time
 from datetime import timedelta
 from buquet import Limit, Worker, connect
 from buquet.core import index
@@ -45,6 +46,16 @@ def export(_, context):
     hold(_, context)
     return progress and progress.data
 
+@worker.task("hog")
+def hog(_, context):
+    with open("starts", "a") as starts:
+        starts.write(f"{context.task.id} {os.getpid()}\\n")
+    ctypes.PyDLL(None).sleep(600)  # keeps the GIL
+
+@worker.task("probe")
+def probe(_):
+    pass
+
 @worker.task("convert")
 def convert(_):
     programs = [subprocess.Popen(["sleep", "600"], start_new_session=own) for own in (False, True)]
@@ -64,6 +75,16 @@ COMMANDS = {
 }
 
 
+RELEASE_0_11 = "066261b7"
+
+CONTAINER = """
+set -e
+mount --bind . "$0/data"
+hostname "$(basename "$0")"
+TMPDIR=$0 BUQUET_URL=sqlite:///$0/data/queue.db exec "$@"
+"""
+
+
 class Start(NamedTuple):
     task_id: str
     pid: int
@@ -78,11 +99,11 @@ class Machine:
         (folder / "app.py").write_text(APP)
         (folder / "starts").touch()
 
-    def start(self, command):
-        environment = os.environ | {"TMPDIR": str(self.folder), "PYTHONPATH": str(REPO)}
+    def start(self, command, *, package=REPO, prefix=()):
+        environment = os.environ | {"TMPDIR": str(self.folder), "PYTHONPATH": str(package)}
         with (self.folder / "log").open("a") as log:
             process = subprocess.Popen(
-                [sys.executable, "-m", *command.split()],
+                [*prefix, sys.executable, "-m", *command.split()],
                 cwd=self.folder,
                 env=environment,
                 stdout=log,
@@ -90,6 +111,18 @@ class Machine:
             )
         self._stack.callback(kill_with_children, process)
         return process
+
+    def new_container(self, name):
+        """Return the prefix for a new hostname, temporary directory and path to the queue."""
+        root = self.folder / name
+        (root / "data").mkdir(parents=True)
+        return *as_process_1(), "--mount", "--uts", "sh", "-c", CONTAINER, root
+
+    def probe(self, queue, **options):
+        """Run a burst, which first recovers the tasks of any worker that it considers dead."""
+        task = queue.submit("probe")
+        self.start(f"{WORKER} --burst --types probe", **options).wait(90)
+        assert queue.get(task.id).status == "completed"
 
     def kill_and_replace(self, pid, setup):
         os.kill(pid, signal.SIGKILL)
@@ -184,6 +217,57 @@ def test_replacement_takes_over_tasks_slots_and_progress_but_spares_a_peer(queue
     await_true(lambda: len(machine.log_lines("was interrupted")) == len(lost))
     for task in lost:
         assert machine.log_lines(level, task.id, "was interrupted on attempt 1", victim.id)
+
+
+@pytest.mark.parametrize("on", ["sqlite"])
+def test_new_container_recovers_a_killed_worker_but_not_a_stuck_one(queue, machine):
+    task = queue.submit("hog")
+    first = machine.start(WORKER, prefix=machine.new_container("first"))
+    machine.await_starts(1)
+    [victim] = psutil.Process(first.pid).children()
+
+    machine.probe(queue, prefix=machine.new_container("second"))
+    assert queue.get(task.id).lost_count == 0
+
+    victim.kill()
+    first.wait(90)
+    machine.start(WORKER, prefix=machine.new_container("third"))
+    machine.await_starts(2)
+    assert queue.get(task.id).worker_id.startswith("third-")
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="Only root can start a worker as another user.")
+@pytest.mark.parametrize("on", ["sqlite"])
+def test_worker_of_another_user_leaves_a_live_worker_alone(queue, machine):
+    # The capability lets that user reach this checkout, and even the other worker's lock file.
+    capability = ("--inh-caps=+dac_override", "--ambient-caps=+dac_override")
+    task = queue.submit("plain")
+    machine.start(WORKER)
+    machine.await_starts(1)
+
+    machine.probe(queue, prefix=("setpriv", "--reuid=65534", *capability))
+
+    assert queue.get(task.id).lost_count == 0
+
+
+@pytest.mark.parametrize("on", ["sqlite"])
+def test_frozen_workers_survive_an_upgrade_and_a_killed_one_is_recovered(queue, machine):
+    old_package = released_package(RELEASE_0_11)
+    old_task = queue.submit("plain")
+    old = machine.start(f"{WORKER} --threads 1", package=old_package)
+    machine.await_starts(1)
+    suspend_between_writes(old, os.environ)
+    new_task = queue.submit("plain")
+    new = machine.start(f"{WORKER} --threads 1")
+    machine.await_starts(2)
+    suspend_between_writes(new, os.environ)
+
+    machine.probe(queue, package=old_package)
+    assert machine.log_lines("has died") == []
+
+    kill_with_children(old)
+    machine.probe(queue)
+    assert [queue.get(task.id).lost_count for task in (old_task, new_task)] == [1, 0]
 
 
 @in_every_setup(("restart", "sqlite"))

@@ -19,6 +19,7 @@ from buquet import Queue, RetryPolicy, Worker
 from buquet.core.keys import worker_key
 from buquet.errors import StoreUnavailable
 from buquet.store import MemoryStore
+from buquet.store.sqlite import SqliteStore, disk
 from buquet.testing import FakeClock, FaultyStore
 from buquet.worker import lock_files
 from buquet.worker.lock_files import Holdings, LockFile
@@ -385,6 +386,92 @@ def test_worker_silently_relies_on_leases(queue, lost_task, folder, monkeypatch,
     assert queue.get(task.id).result() == files_before
     assert queue.get(lost_task.id).status == "running"
     assert caplog.messages == []
+
+
+# --- beside a SQLite file
+
+
+@pytest.fixture
+def queue_file(tmp_path, monkeypatch):
+    """A file in its own directory, which seems to be on ext4."""
+    monkeypatch.setattr(disk, "MOUNTS", tmp_path / "mounts")
+    disk.MOUNTS.write_text("/dev/vda / ext4 rw\n")
+    path = tmp_path / "volume/queue.db"
+    path.parent.mkdir()
+    path.touch(0o600)
+    return path
+
+
+def folder_beside(queue_file):
+    return queue_file.with_name(f"queue.db-workers-{os.geteuid()}")
+
+
+def crash_on(queue_file):
+    with crashing(LockFile(SqliteStore(queue_file), "dead", Holdings)):
+        pass
+
+
+def dead_ids_on(queue_file):
+    starter = LockFile(SqliteStore(queue_file), "starter", Holdings)
+    with starter.held():
+        return list(dict(starter.dead_workers()))
+
+
+def test_dead_worker_is_found_through_a_symlink_but_not_by_another_queue(queue_file, tmp_path):
+    link = tmp_path / "link.db"
+    link.symlink_to(queue_file)
+    other_file = queue_file.with_name("other.db")
+    other_file.touch()
+    crash_on(link)
+
+    assert dead_ids_on(other_file) == []
+    assert dead_ids_on(queue_file) == ["dead"]
+    assert set(queue_file.parent.iterdir()) == {queue_file, other_file}
+
+
+def test_live_worker_is_not_dead_in_a_copy_of_the_directory(queue_file, tmp_path):
+    with LockFile(SqliteStore(queue_file), "live", Holdings).held():
+        copy = shutil.copytree(queue_file.parent, tmp_path / "copy") / queue_file.name
+
+    assert len(files_in(folder_beside(copy))) == 1
+    assert dead_ids_on(copy) == []
+    assert not folder_beside(copy).exists()
+
+
+@pytest.mark.parametrize(
+    ("file_mode", "folder_mode", "expected"),
+    [(0o660, 0o2770, ["dead"]), (0o777, 0o777, ["dead"]), (0o644, 0o770, []), (0o664, 0o707, [])],
+    ids=["fsGroup", "chmod -R", "group", "world"],
+)
+def test_only_those_who_can_write_to_the_queue_may_write_to_the_folder(
+    queue_file, file_mode, folder_mode, expected
+):
+    crash_on(queue_file)
+
+    queue_file.chmod(file_mode)
+    folder_beside(queue_file).chmod(folder_mode)
+
+    assert dead_ids_on(queue_file) == expected
+
+
+@pytest.mark.parametrize("obstacle", ["virtiofs", "unknown disk", "file", "shared folder"])
+def test_temporary_directory_replaces_an_unusable_folder(queue_file, folder, obstacle):
+    if obstacle == "virtiofs":
+        disk.MOUNTS.write_text("host / virtiofs rw\n")
+    elif obstacle == "unknown disk":
+        disk.MOUNTS.unlink()
+    elif obstacle == "file":
+        folder_beside(queue_file).touch()
+    else:
+        folder_beside(queue_file).mkdir()
+        folder_beside(queue_file).chmod(0o777)
+    files_before = files_in(queue_file.parent)
+
+    crash_on(queue_file)
+
+    assert files_in(queue_file.parent) == files_before
+    assert len(files_in(folder)) == 1
+    assert dead_ids_on(queue_file) == ["dead"]
 
 
 # --- side effects

@@ -45,6 +45,11 @@ NETWORK_FILESYSTEMS = frozenset(
 SHARED_FOLDER_FILESYSTEMS = frozenset({"virtiofs", "fakeowner", "fuse.grpcfuse", "fuse.osxfs"})
 """The types of the folders that a virtual machine, such as Docker Desktop, shares with its host."""
 
+LOCAL_FILESYSTEMS = frozenset(
+    {"ext2", "ext3", "ext4", "xfs", "btrfs", "bcachefs", "zfs", "f2fs", "tmpfs", "overlay"}
+)
+"""The types whose locks the kernel keeps itself. Other types might grant one lock twice."""
+
 
 def require_space(connection: sqlite3.Connection, path: Path, size: int) -> None:
     """Refuse a large write that does not fit into both the write-ahead log and the file.
