@@ -16,10 +16,13 @@ from buquet.errors import (
 READ_ONLY = "25006"
 
 _OUTAGE = (StoreUnavailable, "Check the server, and try again.")
-_REPLICA = (StoreMisconfigured, "Use the primary server's URL, not a read-only replica's.")
-_FAILOVER = (
+# During a failover, even a single host name can briefly lead to a read-only server.
+_REPLICA = (
     StoreUnavailable,
-    "Try again after the failover, and check that the URL has target_session_attrs=read-write.",
+    (
+        "Try again after the failover. If this lasts, use the primary server's URL, not a "
+        "read-only replica's, or list all hosts and add target_session_attrs=read-write."
+    ),
 )
 
 _BY_SQLSTATE = {
@@ -51,7 +54,7 @@ class RolledBack(Exception):
         self.sqlstate = sqlstate
 
 
-def to_store_error(error: Exception, table: str, *, has_several_hosts: bool) -> StoreError:
+def to_store_error(error: Exception, table: str) -> StoreError:
     """Return the `StoreError` for a failed try, with the server's message and some advice."""
     message = " ".join(str(error).split()).rstrip(".?")
     code = error.sqlstate if isinstance(error, RolledBack) else None
@@ -59,8 +62,7 @@ def to_store_error(error: Exception, table: str, *, has_several_hosts: bool) -> 
         matches = [each for start, each in _BY_SQLSTATE.items() if re.match(start, code)]
     else:
         matches = [each for words, each in _BY_MESSAGE.items() if re.search(words, message)]
-    diagnosis = matches[0] if matches else _OUTAGE
-    kind, advice = _FAILOVER if diagnosis is _REPLICA and has_several_hosts else diagnosis
+    kind, advice = matches[0] if matches else _OUTAGE
     problem = kind(f"Can't use the PostgreSQL table {table!r}: {message}. {advice}")
     problem.code = code
     return problem

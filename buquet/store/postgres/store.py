@@ -245,7 +245,7 @@ class PostgresStore(BucketStore, HasAbilities):
                 # Leave time for the statement, or a busy pool would make every write time out.
                 return pool.lend(partial(run, timeout, started_at), timeout / 3, started_at)
             except (RolledBack, psycopg.Error, OSError) as error:
-                problems.append(self._to_store_error(error))
+                problems.append(to_store_error(error, self._target.table))
             # Without a SQLSTATE, the server hasn't confirmed a rollback.
             is_unclear |= request == "put" and is_sent and not problems[-1].code
             # If a conditional write did take effect, its retry would report a conflict.
@@ -293,7 +293,3 @@ class PostgresStore(BucketStore, HasAbilities):
             return None
         seconds = max(STALL_SHARE * self.give_up_after, MIN_STALL_SECONDS)
         return seconds if timeout - seconds > seconds / 2 else None
-
-    def _to_store_error(self, error: Exception) -> StoreError:
-        target = self._target
-        return to_store_error(error, target.table, has_several_hosts=target.has_several_hosts)

@@ -33,11 +33,6 @@ class Target(NamedTuple):
     table: str
     max_connections: int
 
-    @property
-    def has_several_hosts(self) -> bool:
-        """Whether the URL lists servers that can take over from each other."""
-        return any("," in self.libpq_parameters.get(name, "") for name in ("host", "hostaddr"))
-
 
 def parse_url(url: str) -> Target:
     """Parse a URL, or raise a `ConfigurationError` that shows no part of the password."""

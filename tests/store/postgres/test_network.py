@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 import psycopg
 import pytest
 
-from buquet import StoreAccessDenied, StoreMisconfigured, StoreUnavailable, connect
+from buquet import StoreAccessDenied, StoreUnavailable, connect
 from buquet.store import bucket, open_store
 from buquet.store.patience import without_retries
 from buquet.store.postgres import store as postgres_store
@@ -14,8 +14,16 @@ from tests.store.postgres.proxy import Proxy
 from tests.support.helpers import wait_until
 from tests.support.ports import refusing_port
 from tests.support.postgres import pgbouncer, postgres_server
+from tests.support.processes import worker_process
 
 WRITABLE = "?target_session_attrs=read-write"
+
+APP = """
+from buquet import Worker, connect
+
+worker = Worker(connect(give_up_after=2))
+worker.task("mail")(str)
+"""
 
 
 def at_ports(url, *ports):
@@ -48,13 +56,30 @@ def replica():
 
 @pytest.mark.long
 @pytest.mark.parametrize("query", [WRITABLE, "?target_session_attrs=primary", ""])
-def test_a_replica_is_an_outage_among_several_hosts_and_a_mistake_alone(replica, down, query):
-    several = open_store(at_ports(replica.url(), down, replica.port) + query)
+@pytest.mark.parametrize("host_count", [1, 2])
+def test_a_replica_is_an_outage(replica, down, query, host_count):
+    store = open_store(at_ports(replica.url(), *[down, replica.port][-host_count:]) + query)
 
-    with pytest.raises(StoreUnavailable, match="failover"):
-        without_retries(lambda: several.put("a", b""))
-    with pytest.raises(StoreMisconfigured, match="replica"):
-        open_store(replica.url() + query).put("a", b"")
+    with pytest.raises(StoreUnavailable, match=r"failover.*replica"):
+        without_retries(lambda: store.put("a", b""))
+
+
+@pytest.mark.long
+def test_a_supervised_worker_waits_until_its_replica_is_promoted(environment, tmp_path):
+    (tmp_path / "app.py").write_text(APP)
+    with postgres_server() as server:
+        task = connect(server.url()).submit("mail")
+        (server.folder / "data/standby.signal").touch()
+        server.control("restart", "fast")
+        environment["BUQUET_URL"] = server.url()
+
+        with worker_process(environment, "app:worker", "--processes=1", folder=tmp_path) as process:
+            assert any("will try again" in line for line in process.stderr)
+            server.run(server.url(), "SELECT pg_promote()")
+
+            assert connect(server.url()).wait(task.id, timeout=90).status == "completed"
+            process.terminate()
+            assert process.wait(90) == 0
 
 
 def test_a_wrong_login_is_denied_among_several_hosts(postgres, down):
@@ -64,14 +89,15 @@ def test_a_wrong_login_is_denied_among_several_hosts(postgres, down):
         connect(url + WRITABLE).submit("mail")
 
 
-def test_a_write_to_a_demoted_server_waits_for_a_writable_one(postgres, url, down):
+@pytest.mark.parametrize("host_count", [1, 2])
+def test_a_write_to_a_demoted_server_waits_for_a_writable_one(postgres, url, down, host_count):
     def set_read_only(value):
         postgres.run(url, f"ALTER SYSTEM SET default_transaction_read_only = {value}")
         postgres.run(url, "SELECT pg_reload_conf()")
         wait_until(lambda: postgres.run(url, "SHOW transaction_read_only") == value)
 
     tries = []
-    hosts = at_ports(url, down, postgres.port) + WRITABLE
+    hosts = url if host_count == 1 else at_ports(url, down, postgres.port) + WRITABLE
     store = open_store(hosts, give_up_after=60, on_request=tries.append)
     etag = store.put("a", b"1")
     tries.clear()

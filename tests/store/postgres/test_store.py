@@ -555,5 +555,6 @@ def test_a_replica_can_be_read_and_refuses_submits():
         (server.folder / "data/standby.signal").touch()
         server.control("restart", "fast")
 
-        assert "replica" in failure_of_submit(server.url(), StoreMisconfigured)
+        with pytest.raises(StoreUnavailable, match="replica"):
+            connect(server.url(), give_up_after=1).submit("mail")
         assert connect(server.url()).get(task.id).status == "pending"
