@@ -18,6 +18,7 @@ from buquet.cli.commands.store_checks import (
     Finding,
     Level,
     chain_unless_failed,
+    check_notifications,
     examine_store,
     ok_or_problem,
 )
@@ -84,6 +85,7 @@ def examine_queue(queue: Queue) -> Iterator[Finding]:
         return queue.inspector.stats(queue.workers(), is_quick=False, can_sample_ended=True)
 
     checks = {
+        "notifications": check_notifications,
         "workers": _check_workers,
         "handlers": lambda _: _check_types_without_worker(queue, stats),
         "threads": lambda _: _check_threads(queue, stats),

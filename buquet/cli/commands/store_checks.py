@@ -5,19 +5,23 @@ from __future__ import annotations
 import os
 import secrets
 import sqlite3
+import sys
 from collections.abc import Callable, Iterable, Iterator
 from datetime import timedelta
 from enum import StrEnum
 from itertools import chain
 from pathlib import Path
+from typing import Any
 
 from attrs import frozen
 from rich.filesize import decimal
 
 from buquet.cli.commands.lifecycle_rules import LifecycleRules
 from buquet.client import hints
+from buquet.client.queue import Queue
 from buquet.errors import StoreError, StoreUnsuitable
 from buquet.store import MemoryStore, Store
+from buquet.store.abilities import abilities_of
 from buquet.store.check import (
     PREFIX,
     check_conditional_deletes,
@@ -26,6 +30,8 @@ from buquet.store.check import (
     check_update_needs_object,
     lists_past_deleted_keys,
 )
+from buquet.store.names import url_of
+from buquet.store.plugins import POSTGRES_SCHEME_PATTERN
 from buquet.store.s3 import S3Store
 from buquet.store.s3.store import read_settings
 from buquet.store.sqlite import SqliteStore, time_index
@@ -85,6 +91,27 @@ def examine_store(store: Store) -> Iterator[Finding]:
     elif isinstance(store, S3Store):
         setup = chain(_check_clock(store), _check_permissions(store), _check_bucket_settings(store))
     return chain_unless_failed(setup, _check_required_features(store))
+
+
+def check_notifications(queue: Queue) -> Iterator[Finding]:
+    """On PostgreSQL, say whether notifications are on. Call this after a successful request."""
+    store: Any = queue.store
+    module = sys.modules.get("buquet.store.postgres.store")  # importing it would need psycopg
+    is_postgres = module and isinstance(store, module.PostgresStore)
+    if not (is_postgres or POSTGRES_SCHEME_PATTERN.match(url_of(store))):
+        return
+    if not queue.inspector.uses_doorbell():
+        text = "Off, because of doorbell=False. Workers find tasks by polling."
+    elif not abilities_of(store).subscribe:
+        text = "Off, because a subclass or wrapper handles the store's requests."
+    elif store.client.has_pooler:
+        text = (
+            "Off, because the server's process id shows that this URL leads through a pooler or "
+            "proxy. To start tasks sooner, connect directly, or lower the workers' --poll-max."
+        )
+    else:
+        text = "On for this URL. Your app and your workers both need direct connections."
+    yield Finding(Level.OK, "notifications", text)
 
 
 def _check_required_features(store: Store) -> Iterator[Finding]:

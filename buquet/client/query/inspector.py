@@ -316,6 +316,10 @@ class Inspector:
             only.require_known()
         return found
 
+    def uses_doorbell(self) -> bool:
+        """Return whether this queue's writes ring the doorbell, and so may notify workers."""
+        return self._ledger.doorbell.is_rung
+
     def count_own_pause_changes(self) -> int:
         """Return how often this `Queue` has paused or resumed something."""
         return self._ledger.control.own_pause_changes

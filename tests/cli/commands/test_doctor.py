@@ -47,7 +47,7 @@ def test_healthy_queue_passes_and_is_unchanged(cli: Cli, queue: Queue) -> None:
     assert result.exit_code == 0
     assert set(levels(result).values()) == {"ok"}
     assert {"file", "disk", "write-ahead log", "conditional writes"} <= levels(result).keys()
-    assert "doorbell" not in levels(result)
+    assert not {"doorbell", "notifications"} & levels(result).keys()
     assert list(walk(queue.store, "")) == before
 
 

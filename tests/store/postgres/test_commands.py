@@ -10,10 +10,13 @@ from wsgiref.util import setup_testing_defaults
 import pytest
 
 from buquet import Queue, connect
+from buquet.cli.commands.doctor import examine_queue
 from buquet.cli.output import show
+from buquet.contrib.postgres import PostgresStore
 from buquet.dashboard import Dashboard, Viewer
-from buquet.store import MemoryStore
-from buquet.testing import FakeClock
+from buquet.store import MemoryStore, open_store
+from buquet.store.postgres.connection import Connection
+from buquet.testing import FakeClock, FaultyStore
 from tests.docs.reading import README, blocks, shown
 
 ABOUT_S3 = re.compile(r"bucket|\bS3\b|AWS|\$\d", re.IGNORECASE)
@@ -36,7 +39,28 @@ def test_doctor_finds_no_failure(cli):
 
     assert result.exit_code == 0
     assert "ok\tconditional deletes" in result.stdout
+    assert "ok\tnotifications\tOn" in result.stdout
     assert not ABOUT_S3.search(result.output)
+
+
+@pytest.mark.parametrize("reason", ["doorbell=False", "pooler", "subclass", "wrapper"])
+def test_doctor_says_why_notifications_are_off(url, monkeypatch, reason):
+    class Subclass(PostgresStore):
+        def get(self, key, **options):
+            return super().get(key, **options)
+
+    store = Subclass(url) if reason == "subclass" else open_store(url)
+    if reason == "pooler":
+        monkeypatch.setattr(Connection, "has_pooler", property(lambda _: True, lambda *_: None))
+    elif reason == "wrapper":
+        store = FaultyStore(store)
+        store.unique_url = url
+
+    with Queue(store, doorbell=reason != "doorbell=False") as queue:
+        [finding] = [each for each in examine_queue(queue) if each.check == "notifications"]
+
+    assert finding.text.startswith("Off")
+    assert reason in finding.text
 
 
 def test_doctor_explains_a_wrong_password_without_showing_it(cli, url):
