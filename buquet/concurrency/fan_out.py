@@ -10,6 +10,7 @@ from contextvars import ContextVar
 from functools import partial
 from typing import Any, TypeVar
 
+from buquet.concurrency.hosts import is_caller_in_atomic, is_in_atomic_block
 from buquet.concurrency.shield import shielded
 from buquet.concurrency.threads import call_for, start_thread, take_each
 
@@ -20,8 +21,8 @@ DEFAULT_THREADS = 8
 """How many items are processed at a time by default."""
 
 current_hook_block: ContextVar[Any] = ContextVar("buquet_hook_block", default=None)
-"""The `events.hooks.HookBlock` of this context. It is the only variable that the threads of a
-fan-out inherit: with the caller's whole context, all items would share one store deadline."""
+"""The `events.hooks.HookBlock` of this context. The threads of a fan-out inherit only this and
+`is_caller_in_atomic`: with the caller's whole context, all items would share one store deadline."""
 
 
 def act_on_each(
@@ -49,11 +50,13 @@ def act_on_each(
     unstarted: deque[Callable[[], None]] = deque()
     failures: list[BaseException] = []
     hook_block = current_hook_block.get()
+    is_in_atomic = is_in_atomic_block()
 
     def guarded(item: T) -> R:
         if failures:
             raise failures[0]
         current_hook_block.set(hook_block)
+        is_caller_in_atomic.set(is_in_atomic)
         try:
             return act(item)
         except BaseException as error:

@@ -1,4 +1,4 @@
-"""What buquet knows of gevent, eventlet, uWSGI and Sentry. It imports none of them."""
+"""What buquet knows of gevent, eventlet, uWSGI, Sentry and Django. It imports none of them."""
 
 from __future__ import annotations
 
@@ -6,6 +6,8 @@ import inspect
 import sys
 import threading
 from collections.abc import Callable
+from contextlib import suppress
+from contextvars import ContextVar
 from types import FrameType
 from typing import Any
 
@@ -75,3 +77,18 @@ def fork_sentry_scopes() -> None:
         scope.set_current_scope(scope.get_current_scope().fork())
         scope.set_isolation_scope(scope.get_isolation_scope().fork())
         scope.get_isolation_scope().clear_breadcrumbs()
+
+
+is_caller_in_atomic = ContextVar("buquet_is_caller_in_atomic", default=False)
+"""Whether this thread works for another one that is inside Django's `atomic`."""
+
+
+def is_in_atomic_block() -> bool:
+    """Return whether this thread, or the one that it works for, is inside Django's `atomic`."""
+    connections: Any = getattr(sys.modules.get("django.db"), "connections", None)
+    # Until Django has read its databases, `all` would load the settings, or fail without them.
+    if "settings" in getattr(connections, "__dict__", ()):
+        with suppress(TypeError):  # Django before 4.1
+            if any(each.in_atomic_block for each in connections.all(initialized_only=True)):
+                return True
+    return is_caller_in_atomic.get()

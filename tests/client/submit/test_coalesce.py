@@ -5,10 +5,12 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import closing
 from datetime import timedelta
 from typing import Any
 
 import pytest
+from django.db import connection, transaction
 
 from buquet import (
     InvalidOptions,
@@ -97,6 +99,23 @@ def test_submits_during_a_write_share_the_next_write(
     assert len({task.batch_id for task in tasks}) == 1
     world.worker().drain()
     assert len(world.runs) == 21
+
+
+def test_submit_in_djangos_atomic_shares_no_write_with_one_outside(
+    store: Gated, queue: Queue
+) -> None:
+    def submit_in_transaction() -> Task:
+        with closing(connection), transaction.atomic():
+            return queue.submit("ok")
+
+    with ThreadPoolExecutor() as pool:
+        futures = [pool.submit(queue.submit, "ok")]
+        assert store.is_reached.wait(DEADLINE)
+        futures += [pool.submit(queue.submit, "ok"), pool.submit(submit_in_transaction)]
+        wait_until(lambda: waiting(queue) + store.submits == 3)
+        store.gate.set()
+
+    assert len({future.result().batch_id for future in futures}) == 3
 
 
 def test_coalesced_tasks_keep_their_options_and_due_times(

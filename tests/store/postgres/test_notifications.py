@@ -2,10 +2,14 @@
 
 from contextlib import closing, contextmanager
 
+import django
 import psycopg
 import pytest
+from django.db import transaction
+from django.test import override_settings
 
 from buquet import Queue, Worker, connect
+from buquet.contrib.django import submit_on_commit, tasks
 from buquet.ledger.doorbell import Doorbell
 from buquet.store import open_store
 from buquet.store.abilities import abilities_of
@@ -73,6 +77,25 @@ def test_only_tasks_that_can_start_are_announced(postgres, url, queue):
 
     assert task.batch_id in first
     assert unique.batch_id in second
+
+
+def test_only_tasks_that_wait_for_the_commit_are_announced_from_djangos_atomic(
+    postgres, url, queue, monkeypatch
+):
+    django.setup()
+    monkeypatch.setattr("buquet.contrib.django.queues.connect", lambda **_: queue)
+    backend = {"BACKEND": "buquet.contrib.django.backend.BuquetBackend"}
+    with override_settings(TASKS={"default": backend}), subscribed(tasks.queue) as subscription:
+        with transaction.atomic():
+            queue.submit("mail")
+            queue.submit("mail", unique="welcome")
+            queue.submit_many([("mail", None)] * 3, batch_size=1)  # in other threads
+            connect(url).submit("mail")
+            task_id = submit_on_commit(("mail", None))
+
+        [key] = received(postgres, url, subscription)
+
+    assert queue.get(task_id).batch_id in key
 
 
 def test_a_producer_limits_its_notifications(postgres, url, queue):
