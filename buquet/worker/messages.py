@@ -140,11 +140,12 @@ class Candidate(NamedTuple):
     @classmethod
     def listed(cls, entry: Entry, modified: datetime, polled_at: float = 0.0) -> Candidate:
         """Make a candidate from an index entry whose batch has not been read."""
-        due = entry.due
+        not_before = entry.due
+        due = entry.waiting_since if entry.tail else not_before
         deadline = math.inf if entry.expires is None else entry.expires
         kind = kind_of(entry.task_type, entry.function)
         tasks = max(entry.count, 1)
-        return cls(entry, modified, due, deadline, tasks, due, kind, entry.limit, polled_at)
+        return cls(entry, modified, due, deadline, tasks, not_before, kind, entry.limit, polled_at)
 
     @classmethod
     def of(cls, batch: Batch, now: datetime) -> Candidate:
@@ -153,7 +154,7 @@ class Candidate(NamedTuple):
         pending = [task for task in batch.active if task.status is TaskStatus.PENDING]
         dues = [task.available_at for task in pending]
         deadlines = [task.expires_at for task in pending if task.expires_at]
-        due = max(min(dues).timestamp(), entry.due) if dues else entry.due
+        due = max(min(dues).timestamp(), entry.waiting_since) if dues else entry.due
         return cls(
             entry,
             now,

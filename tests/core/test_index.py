@@ -192,6 +192,31 @@ def test_a_move_of_the_entry_makes_pollers_read_again_at_once() -> None:
     assert (woken.minute, woken.generation) == (MINUTE + 2, old.generation + 1)
 
 
+@pytest.mark.parametrize("seconds", [0, 120, 6 * 10**8])
+def test_woken_entry_shows_how_long_its_batch_has_waited_until_it_moves_again(seconds) -> None:
+    old = make_batch(make_running(0))
+    released = transitions.release_unstarted(old.tasks[0], facts(seconds))
+
+    woken = put(old, released, at=seconds, wake=True)
+    moved = index.with_entry_moved(woken, after(seconds + 1), "ff")
+
+    wait = min(seconds, keys.MAX_WAIT_IN_TAIL.total_seconds())
+    assert wanted(woken).due == after(seconds).timestamp()
+    assert wanted(woken).waiting_since == after(seconds - wait).timestamp()
+    assert wanted(moved).waiting_since == wanted(moved).due
+
+
+@pytest.mark.parametrize("function_length", [1, 9])
+def test_wait_is_left_out_of_a_key_that_would_get_too_long(function_length) -> None:
+    task = evolve(make_task(0, ttl=10**11, priority=-100), task_type="t" * 128)
+    labels = keys.labels(task.task_type, "f" * function_length, "1" * 16, "bulk", "a" * 8)
+    old = index.new_batch(task.batch_id, task.task_type, -100, task, labels=labels)
+
+    woken = put(evolve(old, generation=10**6), task, at=10**7, wake=True)
+
+    assert len(wanted(woken).key.rpartition("/")[2]) <= 255
+
+
 def test_a_batch_with_nothing_left_is_not_woken() -> None:
     old = make_batch(make_running(0))
     done = transitions.complete(old.tasks[0], facts(1), output=1)

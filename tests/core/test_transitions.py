@@ -304,9 +304,10 @@ def test_released_task_is_restored_and_due_immediately() -> None:
     assert back.available_at == START + timedelta(seconds=3)
 
 
-def test_a_task_that_is_released_after_its_deadline_expires() -> None:
-    assert transitions.release(make_running(ttl=10), facts(10)).status is E
-    assert transitions.release(make_running(ttl=10), facts(9.999999)).status is P
+@pytest.mark.parametrize("release", [transitions.release, transitions.release_unstarted])
+def test_a_task_that_is_released_after_its_deadline_expires(release) -> None:
+    assert release(make_running(ttl=10), facts(10)).status is E
+    assert release(make_running(ttl=10), facts(9.999999)).status is P
 
 
 def test_a_lost_worker_uses_up_the_attempt() -> None:

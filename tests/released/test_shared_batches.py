@@ -5,6 +5,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from buquet import Registry, RescheduleError, RetryPolicy, Worker, connect
+from buquet.core import index, transitions
 from buquet.testing import FakeClock
 from tests.released import RELEASES
 
@@ -22,6 +23,23 @@ def test_the_first_release_gets_a_large_payload_or_an_error(queue, old, monkeypa
     queue.archive(task_id)
     assert "needs buquet 0.2" in old("0edb16a", lengths)
     assert queue.get(task_id).apart.keys() == {"input", "output"}
+
+
+@pytest.mark.parametrize("commit", ["0c7f0d2", RELEASES[-1]])
+def test_a_release_runs_a_task_whose_entry_shows_its_wait(queue, old, commit):
+    task = queue.submit("echo")
+
+    def claim_and_release(batch, facts):
+        claimed = transitions.claim(batch.tasks[0], facts, lease_id="a", lease_expires_at=facts.now)
+        released = transitions.release_unstarted(claimed, facts)
+        return index.with_tasks(batch, [released], facts.now, facts.tail, wake=True)
+
+    entry = index.entry_of(queue.ledger.change(task.batch_id, claim_and_release).batch)
+    old(commit, "(w := buquet.Worker(queue)).task('echo')(lambda input: 1), w.drain()")
+
+    assert entry.waiting_since < entry.due
+    assert queue.get(task.id).status == "completed"
+    assert not list(queue.ledger.entries())
 
 
 def test_a_release_refuses_a_batch_while_it_has_a_follow_up(queue, old):

@@ -540,6 +540,9 @@ class Witness(MemoryStore):
         if key in wanted:
             raise Violation(f"index: {key} is used again")
         wanted.add(key)
+        wait = timedelta(microseconds=int(new.tail[8:] or "0", 16))
+        if wait and wait > self.now() + UNSURE - min(task.created_at for task in new.tasks):
+            raise Violation(f"index: {key} shows a longer wait than any of its tasks has had")
         # A dependent gets its key before it marks its dependencies, and is brought forward after.
         may_be_old = self.is_late or (old is None and bool(new.waiting))
         if not may_be_old and new.due < keys.minute_of(self.now()) - WATERMARK:

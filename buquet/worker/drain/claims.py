@@ -20,7 +20,7 @@ from buquet.worker.claim.claimed_batch import warn_of_lost_task
 from buquet.worker.claim.claims import MAX_WRITE_FAILURES
 from buquet.worker.claim.write import refused_outcome, warn_of_unwritten_results, with_outcomes
 from buquet.worker.handlers import HandlerRegistry
-from buquet.worker.jobs import Claim, Lease, Outcome, released
+from buquet.worker.jobs import Claim, Lease, Outcome, stopped
 from buquet.worker.messages import MayStartVerdict, SchedulerStatus, WaitReason
 from buquet.worker.timer import Backoff
 
@@ -137,7 +137,7 @@ class DrainClaims:
             return
         self._claim = Claim(ours, self._ledger.store.clock.monotonic(), limit=limit)
         # If Ctrl-C interrupts the handler, this outcome is stored, which releases the task.
-        outcome = released(self._claim)
+        outcome = stopped(self._claim)
         try:
             outcome = run(self._claim) or outcome
         finally:

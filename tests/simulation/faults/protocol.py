@@ -205,6 +205,12 @@ add(
 )
 add(
     "index",
+    "a released batch goes before older ones",
+    "core.keys.tail_with_wait",
+    lambda with_wait, tail, wait: with_wait(tail, wait + timedelta(days=1)),
+)
+add(
+    "index",
     "what has expired is not listed",
     "core.index.INDEXED_STATUSES",
     (TaskStatus.FAILED, TaskStatus.CANCELLED),

@@ -29,6 +29,9 @@ NO_TTL = 0
 RECOVERED = -1
 """The `ttl_class` of recovered tasks. In the lane of a long backlog, they would be truncated."""
 
+RELEASED = -2
+"""The same for released tasks without a deadline. Those with a deadline share `RECOVERED`."""
+
 
 class LaneKey(NamedTuple):
     """Identifies a lane by what its candidates have in common.
@@ -155,6 +158,8 @@ def ttl_class(candidate: Candidate) -> int:
     entry = candidate.entry
     if candidate.is_recovered:
         return RECOVERED
+    if entry.tail and candidate.due < entry.due:
+        return RELEASED if candidate.can_wait else RECOVERED
     if entry.expires is None:
         return NO_TTL
     return int(4 * math.log2(max(entry.expires - entry.due, 4)))

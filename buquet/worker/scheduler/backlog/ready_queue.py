@@ -295,7 +295,8 @@ class ReadyQueue:
         entry = candidate.entry
         if candidate.contended_until > now:
             return CONTENDED
-        if candidate.is_own or not self._roster.peers:
+        # A released batch has had its turn, and the owner of its share may be the one that stopped.
+        if candidate.is_own or not self._roster.peers or candidate.due < entry.due:
             return OWN
         if self._roster.fleet_position(entry.task_type).size == 1:
             return OWN
