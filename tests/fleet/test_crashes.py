@@ -1,5 +1,6 @@
 """A crash costs no other task its deadline, whether or not a task has caused it."""
 
+import math
 from datetime import timedelta
 from functools import partial
 from unittest import mock
@@ -188,14 +189,14 @@ def test_only_tasks_with_deadlines_start_beside_a_last_attempt(fleet, limits):
     suspect_id = submit_suspect(fleet, 90, crashes=3)
     with mock.patch("buquet.worker.run.pool.logger") as logger:
         Supervisor(fleet, limits=limits)
-        fleet.run(15)
+        fleet.run(8)
 
     held_ids = [fleet.submit(0, priority=1) for _ in range(100)]
     held_ids.append(submit_suspect(fleet, 0, crashes=1))
     held, urgent = fleet.queue.submit_many([("work", 0), ("work", 0, {"ttl": 15})])
     urgent_ids = [urgent.id, submit_suspect(fleet, 0, crashes=1, ttl=15)]
     urgent_ids += fleet.traffic(1, 20, ttl=15)
-    fleet.run(15)
+    fleet.run(5)
     reads_before = fleet.workers[-1]._run.dispatcher.reads
     fleet.run(30)
 
@@ -204,6 +205,25 @@ def test_only_tasks_with_deadlines_start_beside_a_last_attempt(fleet, limits):
     assert fleet.workers[-1]._run.dispatcher.reads - reads_before <= 12
     fleet.run(45)
     assert statuses(fleet, [suspect_id, held.id, *held_ids]) == {TaskStatus.COMPLETED}
+
+
+@pytest.mark.parametrize("crash_after", [15, 100])
+def test_wait_for_a_last_attempt_ends_a_minute_after_its_earliest_crash(fleet, crash_after):
+    supervisor = Supervisor(fleet)
+    export_id = fleet.submit(3600, timeout_seconds=7200)
+    for attempt, seconds in enumerate([crash_after + 30, crash_after, crash_after + 60], start=1):
+        while fleet.ran_on.total() < attempt:
+            fleet.run(1)
+        fleet.run(seconds)
+        supervisor.kill()
+    while fleet.ran_on.total() < 4:
+        fleet.run(1)
+
+    reset_id = fleet.submit(0)
+    fleet.run(crash_after + 70)
+
+    assert crash_after + 55 < fleet.waits.get(reset_id, math.inf) < crash_after + 70
+    assert statuses(fleet, [export_id]) == {TaskStatus.RUNNING}
 
 
 def test_deadline_in_a_batch_with_several_limit_keys_is_met_beside_a_last_attempt(fleet):
@@ -451,6 +471,18 @@ def test_burst_runs_recovered_tasks_before_a_backlog_without_deadlines(fleet, co
             f"{SUSPECTS}.is_on_last_attempt",
             returns(False),
             test_task_that_fits_in_memory_only_alone_completes,
+        ),
+        caught(
+            "tasks without a deadline wait for all of a last attempt",
+            f"{SUSPECTS}.LAST_ATTEMPT_MARGIN_SECONDS",
+            math.inf,
+            test_wait_for_a_last_attempt_ends_a_minute_after_its_earliest_crash,
+        ),
+        caught(
+            "the wait for a last attempt ignores when it crashed before",
+            f"{SUSPECTS}._shortest_crashed_attempt",
+            returns(0),
+            test_wait_for_a_last_attempt_ends_a_minute_after_its_earliest_crash,
         ),
         caught(
             "a replacement doesn't wait for the retry delay",
