@@ -12,7 +12,7 @@ import logging
 import threading
 from collections import deque
 from collections.abc import Callable, Generator, Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, suppress
 from contextvars import ContextVar
 from typing import Any, NamedTuple, Protocol
 
@@ -291,6 +291,12 @@ class HookRunner(Forkable):
     def has_pending(self) -> bool:
         """Return whether any calls may be pending. This is much quicker than a loop over none."""
         return bool(self.pending or self.pending_by_loop)
+
+    def oldest_pending(self) -> Call | None:
+        """Return the next pending call, without taking it."""
+        with suppress(IndexError):
+            return self.pending[0]
+        return None
 
     def take_each_pending(self) -> Iterator[Call]:
         """Remove and yield the calls that this thread may make, one at a time."""

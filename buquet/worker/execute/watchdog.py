@@ -20,7 +20,6 @@ from buquet.clock import Clock
 from buquet.concurrency.fork import renew_lock_after_fork
 from buquet.concurrency.shield import Shield, shielded
 from buquet.errors import TaskTimeout
-from buquet.events.hooks import HUNG_HOOK_SECONDS
 from buquet.worker.execute.tracebacks import traceback_to
 from buquet.worker.jobs import Claim
 
@@ -28,6 +27,9 @@ logger = logging.getLogger(__name__)
 
 REPLACE_THREAD_RETRY_SECONDS = 1.0
 """The delay before retrying to replace a thread, if the system could not start one."""
+
+HOOK_CHECK_SECONDS = 1.0
+"""How often the watchdog looks for hooks that hang, or that no thread is free to call."""
 
 GRACE_BEFORE_ABANDON_SECONDS = 5.0
 """How long a thread has to react to its `TaskTimeout`."""
@@ -102,10 +104,10 @@ class Watchdog:
         call.shield.clear()
 
     def run(self, check_hooks: Callable[[], None]) -> None:
-        """Watch until `stop` is called. `check_hooks` warns of slow hooks in any thread."""
+        """Watch until `stop` is called, and call `check_hooks` regularly."""
         while not self._is_stopped:
             check_hooks()
-            self._wake_up.wait(min(self._enforce_timeouts(), HUNG_HOOK_SECONDS))
+            self._wake_up.wait(min(self._enforce_timeouts(), HOOK_CHECK_SECONDS))
             self._wake_up.clear()
 
     def stop(self) -> None:

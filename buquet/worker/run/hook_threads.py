@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import threading
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 
 from buquet.clock import Clock
@@ -25,7 +25,7 @@ class HookThreads:
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self._tasks: deque[Sequence[Call]] = deque()
+        self._tasks: deque[Iterable[Call]] = deque()
         # The number of tasks that writes in progress are about to add.
         self._expected_tasks = 0
         # When each busy thread began the calls of its current task.
@@ -37,7 +37,7 @@ class HookThreads:
         self._changed = threading.Condition(lock)
         self._emptied = threading.Condition(lock)
 
-    def add(self, calls: Sequence[Call]) -> None:
+    def add(self, calls: Iterable[Call]) -> None:
         """Queue the calls for one task, which one thread makes in order."""
         with self._changed:
             self._tasks.append(calls)
@@ -94,7 +94,7 @@ class HookThreads:
         while calls := self._next_calls(caller):
             yield from calls
 
-    def _next_calls(self, caller: object) -> Sequence[Call]:
+    def _next_calls(self, caller: object) -> Iterable[Call]:
         with self._changed:
             self._begun_at.pop(caller, None)
             while not (self._tasks or self._is_closed):

@@ -54,7 +54,7 @@ class Poller:
     """The error of each kind of scan whose last try has failed."""
     is_pruning: bool = field(default=False, init=False)
     """Whether a burst must go on, since another of its threads prunes."""
-    has_stuck_hooks: Callable[[], bool] = field(default=lambda: False, init=False)
+    has_running_hooks: Callable[[], bool] = field(default=lambda: False, init=False)
     """Tells whether a burst must go on, since its end would cut off a slow hook."""
     before_wait: Callable[[], None] = field(default=lambda: None, init=False)
     _should_stop: Callable[[], bool] = field(default=lambda: False, init=False)
@@ -199,7 +199,7 @@ class Poller:
     def _has_nothing_to_do(self) -> bool:
         if not self._dispatcher.is_idle() or self._claims.count_batches_with_unwritten_results():
             return False
-        if self.has_stuck_hooks():
+        if self.has_running_hooks():
             return False
         with self._dispatcher.scheduling() as scheduler:
             if not self._dispatcher.is_idle():

@@ -41,6 +41,7 @@ from buquet.worker.run.burst import Burst
 from buquet.worker.run.catch_up import CatchUpThread
 from buquet.worker.run.crashes import recover_from_crashes
 from buquet.worker.run.expiry import Expiry
+from buquet.worker.run.hook_backup import HookBackup
 from buquet.worker.run.hook_threads import HookThreads
 from buquet.worker.run.listener import listening
 from buquet.worker.run.lost_queue import LostQueue
@@ -172,9 +173,10 @@ class Run:
             hooks=hooks,
             children=self._children,
         )
-        self.poller.has_stuck_hooks = self.pool.has_stuck_hooks
+        self.poller.has_running_hooks = self._has_hooks_running_outside_pool
         self.poller.before_wait = self.pool.report_lingering
         self._hook_threads = HookThreads(clock)
+        self._hook_backup = HookBackup(queue.hooks, self._hook_threads, self.timer)
         self._catch_up = CatchUpThread(
             queue=queue,
             worker_id=record.id,
@@ -290,7 +292,7 @@ class Run:
         for _ in range(self._settings.threads):
             start(Group.POOL, self.pool.do_jobs_until_closed)
         start(Group.GUARDS, partial(self.heartbeat.run, self.claims), "heartbeat")
-        start(Group.GUARDS, partial(self.pool.watchdog.run, hooks.warn_of_hung_hooks), "watchdog")
+        start(Group.GUARDS, partial(self.pool.watchdog.run, self._check_hooks), "watchdog")
         if interval:
             sweeper = sweeper_for_worker(
                 self._queue,
@@ -301,9 +303,18 @@ class Run:
             sweep = partial(sweeper.run, self._stop_sweeps, interval=interval)
             start(Group.SWEEPS, sweep, "sweeper")
             start(Group.SWEEPS, self._expiry.run, "expiry")
-            for _ in range(hook_threads.THREAD_COUNT):
-                calls = self._hook_threads.calls_for_thread()
-                start(Group.HOOKS, partial(self.pool.call_hooks_outside_pool, calls))
+        for _ in range(_count_hook_threads(self._settings, burst=self._burst)):
+            calls = self._hook_threads.calls_for_thread()
+            start(Group.HOOKS, partial(self.pool.call_hooks_outside_pool, calls))
+
+    def _check_hooks(self) -> None:
+        self._queue.hooks.warn_of_hung_hooks()
+        # With one thread, handlers and hooks may share objects that aren't thread-safe.
+        if self._settings.threads > 1:
+            self._hook_backup.check()
+
+    def _has_hooks_running_outside_pool(self) -> bool:
+        return self.pool.has_stuck_hooks() or self._hook_backup.is_calling
 
     def _plan_schedules(self) -> None:
         if self._settings.sweep_interval is None and not self._burst:
@@ -324,8 +335,12 @@ def count_user_threads(settings: Settings, *, burst: bool) -> int:
     They are the pool, the hook threads, and the thread that has imported the user's code and
     calls `run`.
     """
+    return settings.threads + _count_hook_threads(settings, burst=burst) + 1
+
+
+def _count_hook_threads(settings: Settings, *, burst: bool) -> int:
     sweeps = settings.sweep_interval is not None and not burst
-    return settings.threads + (hook_threads.THREAD_COUNT if sweeps else 0) + 1
+    return hook_threads.THREAD_COUNT if sweeps else min(settings.threads - 1, 1)
 
 
 def retry_until_available(
