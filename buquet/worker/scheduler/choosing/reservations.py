@@ -24,6 +24,7 @@ from buquet.worker.scheduler.backlog.table import Table
 from buquet.worker.scheduler.choosing.crash_waits import CrashWaits
 from buquet.worker.scheduler.choosing.old_task_quota import OldTaskQuota
 from buquet.worker.scheduler.choosing.order import Order
+from buquet.worker.scheduler.limits.claim_bounds import ClaimBounds
 from buquet.worker.scheduler.limits.grants import Grants
 from buquet.worker.scheduler.limits.rules import Rules, deadline_of
 from buquet.worker.scheduler.load import Load
@@ -63,6 +64,7 @@ class Reservations:
     _round_robin: RoundRobin
     _rules: Rules
     _grants: Grants
+    _claim_bounds: ClaimBounds | None
     _is_remote: bool
     _last_attempt_ended_at: float = -math.inf
     """In monotonic seconds. It is kept only while there are tenants."""
@@ -133,7 +135,11 @@ class Reservations:
         ).room
         if request.limit:  # never prefetched: that would waste a slot, or delay a start
             room = min(room, max(self._load.free_threads, 0))
-        return int(min(room, len(request.tasks)))
+        count = len(request.tasks)
+        if self._claim_bounds:
+            deadline = min(map(deadline_of, request.tasks))
+            room = min(room, self._claim_bounds.room(deadline, count, request.ending_claims))
+        return int(min(room, count))
 
     def _choose_tasks(self, tasks: Sequence[Task], tenant: str) -> list[Task]:
         """Choose the most urgent due tasks of a batch, as many as the threads can take.
@@ -198,6 +204,8 @@ class Reservations:
         kind = tasks[0].kind
         limit = request.limit
         self._load.count_reserved(count)
+        if self._claim_bounds:
+            self._claim_bounds.add(tasks)
         self._table.note_claim(request.key, count)
         has_tenants = request.tenant or self._round_robin.heaps
         # Tasks that jump the queue for their deadline bypass the round robin, and aren't charged.
@@ -230,6 +238,8 @@ class Reservations:
         task = reservation.tasks[0]
         unused_count = len(reservation.tasks) - claimed_count
         self._load.count_reserved(-len(reservation.tasks))
+        if self._claim_bounds:
+            self._claim_bounds.remove(reservation.tasks)
         if reservation.is_old:
             self._quota.count_old_reservation(-len(reservation.tasks))
         else:

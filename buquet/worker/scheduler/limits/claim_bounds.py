@@ -1,0 +1,83 @@
+"""Bounds the claims of a worker on PostgreSQL, and so the harm that killing it can do.
+
+A dead worker keeps its claims until its lease ends. Tasks with a near deadline expire meanwhile,
+and tasks whose results weren't written run again. So a task counts until its result is written.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Iterable, Sequence
+
+from attrs import define, field
+
+from buquet.core.model import Task
+from buquet.worker.jobs import Claim
+from buquet.worker.scheduler.limits.rules import deadline_of
+from buquet.worker.scheduler.load import Load
+
+URGENT_WITHIN_LEASES = 2
+"""A task may not survive its worker if its deadline is within this many leases."""
+
+URGENT_CLAIMS_PER_THREAD = 2
+
+STARTED_PER_THREAD = 6
+"""How many single tasks may have started without a written result. Twice as many may be claimed, so
+that one group's results can be written while the next group is read."""
+
+MIN_STARTED = 48
+"""With a lower bound, a worker with few threads would mostly wait for round trips."""
+
+
+@define(eq=False)
+class ClaimBounds:
+    """The urgent tasks and the single tasks that are reserved or claimed, by id and version."""
+
+    _load: Load
+    _lease: float
+    _urgent: set[tuple[str, int]] = field(factory=set, init=False)
+    _single: set[tuple[str, int]] = field(factory=set, init=False)
+    _started_single: set[tuple[str, int]] = field(factory=set, init=False)
+
+    def room(self, deadline: float, task_count: int, ending: Collection[Claim] = ()) -> float:
+        """Return how many of a batch's tasks may be claimed, in a write that ends other claims."""
+        ending_keys = _keys(claim.task for claim in ending)
+        room = math.inf
+        if task_count == 1:
+            room = 2 * self._max_started - len(self._single - ending_keys)
+        if self._is_urgent(deadline):
+            bound = URGENT_CLAIMS_PER_THREAD * self._load.threads
+            room = min(room, bound - len(self._urgent - ending_keys))
+        return max(room, 0)
+
+    def allows_start(self) -> bool:
+        """Return whether a claimed task may start before more results are written."""
+        return len(self._started_single) < self._max_started
+
+    @property
+    def _max_started(self) -> int:
+        return max(STARTED_PER_THREAD * self._load.threads, MIN_STARTED)
+
+    def _is_urgent(self, deadline: float) -> bool:
+        return deadline < self._load.now + URGENT_WITHIN_LEASES * self._lease
+
+    def add(self, tasks: Sequence[Task]) -> None:
+        """Count the tasks that one write reserves or claims in one batch."""
+        if len(tasks) == 1:
+            self._single |= _keys(tasks)
+        self._urgent |= _keys(task for task in tasks if self._is_urgent(deadline_of(task)))
+
+    def note_start(self, task: Task) -> None:
+        """Record that a thread has taken a claimed task."""
+        self._started_single |= _keys([task]) & self._single
+
+    def remove(self, tasks: Iterable[Task]) -> None:
+        """Stop counting tasks. Those that aren't counted are ignored."""
+        keys = _keys(tasks)
+        for counted in (self._urgent, self._single, self._started_single):
+            counted.difference_update(keys)
+
+
+def _keys(tasks: Iterable[Task]) -> set[tuple[str, int]]:
+    # The version tells two claims apart, if one write ends a task's attempt and claims it again.
+    return {(task.id, task.version) for task in tasks}
