@@ -42,6 +42,10 @@ LONG_SUSPECT_SECONDS = 3600
 LONG_SUSPECT_CRASHES = 3
 """With the default retries, the attempt after these crashes is the last."""
 
+NOISY_FIGURES = {"kills during a backlog": "skipped hooks", "kills during hooks": "repeated tasks"}
+"""These figures are left out of these incidents. They are near zero unless a kill happens to hit
+a short moment, and then they jump by a whole group."""
+
 STORES_WITH_CAPACITY = {"queueing": Queueing, "throttling": Throttling}
 FEATURES = {"none": {}, "limit": {"limit": Limit("api", concurrency=6)}, "fair": {"fair": True}}
 
@@ -115,6 +119,8 @@ class Deployment:
             **self._quick_backlog.figures(),
             "catch-up time": round(self._finish_catch_up()),
         }
+        for incident in NOISY_FIGURES.keys() & self.plan.incidents:
+            del figures["whole run"][NOISY_FIGURES[incident]]
         for phase, task_ids in zip(("before", "during"), self._backlogs, strict=False):
             figures[phase]["backlog time"] = _percentile_90(waits, task_ids)
         return figures
