@@ -208,7 +208,8 @@ def test_woken_entry_shows_how_long_its_batch_has_waited_until_it_moves_again(se
 
 @pytest.mark.parametrize("function_length", [1, 9])
 def test_wait_is_left_out_of_a_key_that_would_get_too_long(function_length) -> None:
-    task = evolve(make_task(0, ttl=10**11, priority=-100), task_type="t" * 128)
+    running = evolve(make_running(0, ttl=10**11, priority=-100), task_type="t" * 128)
+    task = transitions.release_unstarted(running, facts(1))
     labels = keys.labels(task.task_type, "f" * function_length, "1" * 16, "bulk", "a" * 8)
     old = index.new_batch(task.batch_id, task.task_type, -100, task, labels=labels)
 

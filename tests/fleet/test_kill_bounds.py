@@ -5,6 +5,7 @@ from unittest import mock
 
 import pytest
 
+from buquet import RescheduleError
 from buquet.core import keys
 from tests.fleet.exposure import Exposure
 from tests.fleet.fleet import new_fleet
@@ -75,6 +76,33 @@ def test_urgent_tasks_are_read_once_and_share_their_requests(fleet):
 
     assert sum("_first_" in call.args[0] for call in get.call_args_list) < 1.1 * 300
     assert sum(fleet.calls[name] for name in ("get", "put", "list", "delete")) < 0.6 * 300
+
+
+def test_results_of_an_urgent_batch_keep_no_thread_idle(fleet):
+    submit_backlog(fleet, 400, batch_size=100, seconds=0.15, ttl=30)
+
+    fleet.start()
+    fleet.finish()
+
+    assert max(fleet.waits.values()) < 1.1 * 400 * 0.15 / 8
+
+
+def test_batch_with_one_due_task_is_not_read_while_there_is_no_room(fleet, monkeypatch):
+    def reschedule_once(seconds, context):
+        if seconds < 0 and not context.task.reschedule_count:
+            raise RescheduleError(-seconds)
+        fleet.handle(QUICK, context)
+
+    fleet.handler = reschedule_once
+    fleet.submit_batch([-1 - 0.02 * number for number in range(20)], priority=1)
+    submit_backlog(fleet, 700)
+    monkeypatch.setattr(f"buquet.{BOUNDS}.STARTED_PER_THREAD", 1)
+    monkeypatch.setattr(f"buquet.{BOUNDS}.MIN_STARTED", 1)
+
+    fleet.start()
+    fleet.finish()  # the simulation reports a thread that spins
+
+    assert fleet.workers[0]._run.dispatcher.reads < fleet.submitted
 
 
 def test_waiting_for_room_leaves_no_thread_to_a_lower_priority(fleet):
@@ -149,7 +177,7 @@ def test_kill_harms_at_most_65_other_tasks_per_thread(profile, batch_size, secon
         caught(
             "a write claims more of a batch than there is room for",
             f"{BOUNDS}.ClaimBounds.room",
-            lambda room, *arguments: room(*arguments) and math.inf,
+            lambda room, *arguments, **options: room(*arguments, **options) and math.inf,
             test_postgres_worker_holds_two_urgent_tasks_per_thread,
             batch_size=100,
         ),

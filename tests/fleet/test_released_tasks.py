@@ -1,5 +1,7 @@
 """A prefetched task that never started keeps its place in the order when it is released."""
 
+from datetime import timedelta
+
 import pytest
 
 from buquet.core.transitions import release
@@ -109,6 +111,17 @@ def test_idle_peer_soon_runs_released_tasks_of_an_old_backlog_once(fleet):
 
     assert released_ids(fleet)
     assert fleet.ran_on.total() == len(fleet.waits) == 60
+
+
+def test_new_unique_task_with_a_past_time_goes_behind_the_backlog(fleet):
+    task_ids = [fleet.submit(0.5) for _ in range(10)]
+    past = fleet.queue.now() - timedelta(hours=1)
+    task_ids.append(fleet.submit(0.5, schedule_at=past, unique="reminder"))
+
+    fleet.start(threads=1)
+    fleet.finish()
+
+    assert list(fleet.waits) == task_ids
 
 
 def test_released_task_that_expires_has_not_run(fleet):
