@@ -41,6 +41,8 @@ class Load:
     round_trip_ms: float = 0
     has_busy_peer: bool = False
     has_pooler: bool = False
+    ttl: float = 0
+    """With 0, the tasks have no deadline."""
 
 
 LOADS = {
@@ -50,6 +52,8 @@ LOADS = {
 }
 EXTRA_LOADS = {
     "backlog-far-32-threads": Load(round_trip_ms=10, threads=32),
+    "backlog-deadlines": Load(ttl=120),
+    "backlog-deadlines-far": Load(ttl=120, round_trip_ms=10),
     "backlog-4-workers": Load(workers=4),
     "backlog-pgbouncer": Load(has_pooler=True),
     "traffic-pgbouncer": Load(tasks=100, rate=5, has_pooler=True),
@@ -103,7 +107,7 @@ class _App(ExitStack):
         self._starts.touch()
 
     def submit(self, load: Load, url: str) -> None:
-        producer = self._start(url, "load_app", str(load.tasks), str(load.rate))
+        producer = self._start(url, "load_app", *map(str, (load.tasks, load.rate, load.ttl)))
         if producer.wait(PATIENCE_SECONDS):
             raise RuntimeError(f"The producer has failed:\n{self._log()}")
 

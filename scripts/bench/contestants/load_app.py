@@ -1,4 +1,4 @@
-"""The app of `postgres.load`, for any release. To submit: `python -m load_app COUNT RATE`."""
+"""The app of `postgres.load`, for any release. To submit: `python -m load_app COUNT RATE TTL`."""
 
 from __future__ import annotations
 
@@ -25,15 +25,15 @@ if busy_threads := int(os.environ.get("BENCH_BUSY_THREADS", "0")):
     queue.submit_many([("hold", None)] * busy_threads)
 
 
-def submit(count: int, rate: float) -> None:
+def submit(count: int, rate: float, ttl: float) -> None:
     """Submit tasks one by one, at the same random intervals in every run."""
     chance = random.Random(1)
     queue.now()  # connecting would otherwise count towards the first task's latency
     for _ in range(count):
         if rate:
             threading.Event().wait(chance.expovariate(rate))
-        queue.submit("work", perf_counter())
+        queue.submit("work", perf_counter(), ttl=ttl or None)
 
 
 if __name__ == "__main__":
-    submit(int(sys.argv[1]), float(sys.argv[2]))
+    submit(int(sys.argv[1]), float(sys.argv[2]), float(sys.argv[3]))
