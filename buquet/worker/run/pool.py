@@ -226,7 +226,7 @@ class Pool:
             if is_on_last_attempt(task):
                 message += (
                     " This is its last attempt, so tasks without a deadline wait too, until it has "
-                    "run a minute longer than before. If it causes the crashes, cancel it or use "
+                    "outlasted its earlier attempts. If it causes the crashes, cancel it or use "
                     "isolate=True."
                 )
             logger.warning(message, task.id, task.name, task.lost_count)
