@@ -51,6 +51,8 @@ from buquet.errors import (
 from buquet.ledger.recovery import recover_dead_worker
 from buquet.testing import FakeClock
 from buquet.worker.execute import watchdog
+from buquet.worker.execute.runner import Runner
+from buquet.worker.jobs import released
 from tests.support.helpers import World, change_task, wait_until
 
 django.setup()
@@ -210,6 +212,16 @@ class Scene:
                 self.later()
 
         self.queue.ledger.observers.append(observe)
+
+    def no_thread(self):
+        """Release the next claim after the handler's steps, as if it had waited for a thread."""
+
+        def release(_runner, claim):
+            for step in STEPS:
+                step()
+            return released(claim)
+
+        self.patch.setattr(Runner, "run", release)
 
     def refuse(self):
         commit = self.queue.store.commit
@@ -442,6 +454,7 @@ TABLE = [
         False,
         {
             "ttl submit interrupt:later,ctrl_c": "release",
+            "ttl submit no_thread drain:later": "release_unstarted release",
             "short_ttl submit run:outdated": "defer",
         },
     ),
@@ -455,6 +468,7 @@ TABLE = [
             "submit cancel cancel": "cancel",
             "submit cancel_many cancel_many": "cancel",
             "submit cancel_by_type": "cancel",
+            "submit no_thread drain:cancel": "release_unstarted release",
             "submit unclear cancel cancel": "cancel",
             "parent submit cancel_parent": "cascade",
             "failing_parent submit drain": "cascade",
@@ -661,7 +675,7 @@ def test_the_table_has_a_script_for_each_way_to_end():
 
     assert ways.keys() == tried.keys()
     assert not ways - tried
-    assert ways.total() == 36, "Add a script for the new way to end, and count it here."
+    assert ways.total() == 38, "Add a script for the new way to end, and count it here."
 
 
 def test_the_table_and_the_rules_of_the_manual_cover_each_end():

@@ -37,7 +37,7 @@ def task(kind, **options):
 class Driver:
     """Plays the threads and the store of a worker."""
 
-    def __init__(self, *events, threads=2, is_remote=True):
+    def __init__(self, *events, threads=2, is_remote=True, is_database=False):
         minute = timedelta(minutes=1)
         settings = Settings(
             id="me",
@@ -48,8 +48,9 @@ class Driver:
             sweep_interval=None,
         )
         self.usage = Usage()
+        groups_commits = is_database or not is_remote
         self.scheduler = Scheduler(
-            settings, self.usage, NOW, is_remote=is_remote, groups_commits=not is_remote, salt=1
+            settings, self.usage, NOW, is_remote=is_remote, groups_commits=groups_commits, salt=1
         )
         self.index, self.claims, self._numbers = [], [], count()
         self.at(0)

@@ -108,7 +108,7 @@ def public_methods(subject):
 
 def test_only_the_scheduler_touches_scheduler_state():
     """import-linter keeps its parts private, but does not see attributes."""
-    scheduler = Driver().scheduler
+    scheduler = Driver(is_database=True).scheduler  # other stores have no claim bounds
     parts = {name: part for name, part in vars(scheduler).items() if not name.startswith("_")}
     nodes = nodes_in(set(WORKER.glob("**/*.py")) - OWN_FILES)
     attributes = [ast.unparse(node) for node in nodes if isinstance(node, ast.Attribute)]
