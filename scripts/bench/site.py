@@ -1,51 +1,99 @@
-"""What a site feels on SQLite, beside huey: four web processes and two workers on one file."""
+"""A web app on one SQLite file, with the working tree, the last release and huey in turn."""
 
 from __future__ import annotations
 
+import compileall
+import sys
 from collections.abc import Iterator
+from pathlib import Path
 
-from attrs import evolve
+from attrs import frozen
 
 from scripts.bench import disk
-from scripts.bench.figures import Beside, Figure, at_least, ratios
+from scripts.bench.figures import Aim, Beside, Figure, at_least, at_most, ratios
 from scripts.bench.race import Contestant, Times, install, race
-from scripts.bench.settings import Settings
-from scripts.bench.sqlite import ourselves
+from scripts.bench.settings import REPO, Settings, folder
+from tests.released import RELEASES
+from tests.released.code import unpack
 
 TASKS = 2000
-"""How many run flat out. A tenth as many arrive at 30 a second, and a twentieth are waited for."""
+"""How many run flat out. `run_site.py` derives the other sizes from this number."""
 
-FIGURES = {
-    "rate": ("flat out: tasks a second", at_least(0.75)),
-    "submit": ("flat out: a submit, p50", None),
-    "slowest": ("flat out: the slowest submit", at_least(2)),
-    "start": ("30 tasks/s: wait for the start, p50", None),
-    "worker": ("30 tasks/s: workers' CPU time a task", None),
-    "trip": ("submit, then wait, p50", at_least(1.5)),
-    "string": ("CPU time of a submit: string", None),
-    "dataclass": ("CPU time of a submit: dataclass", None),
-    "model": ("CPU time of a submit: pydantic", None),
+RATE = "tasks/s"
+
+
+@frozen
+class Metric:
+    """A figure that `run_site.py` prints."""
+
+    what: str
+    unit: str = "ms"
+    aim: Aim | None = None
+    """How many times as good as huey's it should be."""
+    release_aim: Aim | None = None
+    """What it should be when divided by the last release's."""
+
+
+METRICS = {
+    "rate": Metric("flat out: throughput", RATE, aim=at_least(0.75), release_aim=at_least(1)),
+    "submit": Metric("flat out: a submit, p50"),
+    "slowest": Metric("flat out: the slowest submit", aim=at_least(2)),
+    "full_start": Metric("flat out: start latency, p50"),
+    "start": Metric("30 tasks/s: start latency, p50"),
+    "worker": Metric("30 tasks/s: two workers' CPU time per task"),
+    "four_workers": Metric("30 tasks/s: four workers' CPU time per task", release_aim=at_most(1.5)),
+    "idle": Metric("an idle worker's CPU time, of one core", "%", release_aim=at_most(1.5)),
+    "trip": Metric("submit, then wait, p50", aim=at_least(1.5)),
+    "busy_submit": Metric("CPU-bound backlog: a submit, p99", aim=at_least(1)),
+    "busy_rate": Metric("CPU-bound backlog: throughput", RATE),
+    "string": Metric("CPU time of a submit: string"),
+    "dataclass": Metric("CPU time of a submit: dataclass"),
+    "model": Metric("CPU time of a submit: pydantic"),
 }
-"""The description and the aim of each figure that `run_site.py` prints."""
 
 
 def measure(settings: Settings) -> Iterator[Figure]:
-    """Race against huey. Each figure says how many times as good as huey's ours is."""
+    """Say how many times as good as huey's each figure is, and divide some by the release's."""
     yield disk.sync(settings)
     python, version = install("huey", "pydantic")
-    ours = evolve(ourselves()[0], how="", program="run_site.py", arguments=("buquet",))
-    theirs = evolve(ours, who="huey", python=python, version=version, arguments=("huey",))
-    times = race([ours, theirs], settings.sized(TASKS), settings)
-    for name, (what, aim) in FIGURES.items():
-        mine, other = _beside(ours, times, name), _beside(theirs, times, name)
-        runs = ratios(mine, other) if name == "rate" else ratios(other, mine)
-        yield Figure(what=what, unit="x", runs=runs, aim=aim, beside=(mine, other))
+    huey = Contestant(
+        who="huey", program="run_site.py", python=python, version=version, arguments=("huey",)
+    )
+    ours = buquet_in(REPO, "working tree")
+    with folder() as unpacked:
+        release = buquet_in(unpack(RELEASES[-1], unpacked), RELEASES[-1])
+        # Otherwise, the release's first run would include compiling its modules.
+        compileall.compile_dir(unpacked, quiet=1)
+        times = race([ours, release, huey], settings.sized(TASKS), settings)
+    for name, metric in METRICS.items():
+        mine = _beside(ours, times, name)
+        released = _beside(release, times, name)
+        other = _beside(huey, times, name)
+        runs = ratios(mine, other) if metric.unit == RATE else ratios(other, mine)
+        beside = (mine, released, other)
+        yield Figure(what=metric.what, unit="x", runs=runs, aim=metric.aim, beside=beside)
+        if metric.release_aim:
+            what = f"{metric.what}, divided by the last release's"
+            yield Figure(what=what, unit="x", runs=ratios(mine, released), aim=metric.release_aim)
+
+
+def buquet_in(package: Path, version: str) -> Contestant:
+    """Return the contestant that imports buquet from this folder, and fails if it can't."""
+    return Contestant(
+        who="buquet",
+        how=version,
+        version=version,
+        program="run_site.py",
+        python=Path(sys.executable),
+        arguments=("buquet", f"--package={package}"),
+    )
 
 
 def _beside(contestant: Contestant, times: Times, name: str) -> Beside:
     return Beside(
         who=contestant.who,
+        how=contestant.how,
         version=contestant.version,
-        unit="tasks/s" if name == "rate" else "ms",
+        unit=METRICS[name].unit,
         runs=tuple(run[name] for run in times[contestant.name]),
     )

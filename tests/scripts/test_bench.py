@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import os
 import runpy
+import subprocess
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -13,9 +15,9 @@ from attrs import astuple, evolve
 
 from scripts.bench import overdue, scale, site, urgent
 from scripts.bench.figures import Aim, Beside, Figure, at_least, at_most
+from scripts.bench.race import PROGRAMS
 from scripts.bench.report import console, show
 from scripts.bench.settings import FAR_AWAY_MS
-from scripts.bench.sqlite import ourselves
 
 ROOT = Path(__file__).parents[2]
 
@@ -81,11 +83,41 @@ def test_overdue_benchmark_marks_all_tasks_and_reports_every_metric(start, tmp_p
 
 @pytest.mark.heavy
 def test_site_benchmark_runs_all_tasks_and_reports_every_metric() -> None:
-    ours = evolve(ourselves()[0], program="run_site.py", arguments=("buquet",))
+    figures = site.buquet_in(ROOT, "working tree").run(20)
 
-    figures = ours.run(20)
+    assert all(figures[name] > 0 for name in site.METRICS)
 
-    assert all(figures[name] > 0 for name in site.FIGURES)
+
+@pytest.mark.long
+def test_site_benchmark_imports_the_package_that_it_is_given(tmp_path: Path) -> None:
+    (tmp_path / "buquet").mkdir()
+    (tmp_path / "buquet/__init__.py").write_text("raise SystemExit('the given package')")
+
+    with pytest.raises(RuntimeError, match="the given package"):
+        site.buquet_in(tmp_path, "release").run(20)
+
+
+@pytest.mark.long
+def test_site_benchmark_refuses_to_fall_back_on_the_installed_package(tmp_path: Path) -> None:
+    with pytest.raises(RuntimeError, match="Expected the package in"):
+        site.buquet_in(tmp_path, "release").run(20)
+
+
+@pytest.mark.heavy
+def test_site_benchmark_fails_if_the_backlog_runs_out(tmp_path: Path) -> None:
+    program = "from run_site import *; BusySite(Buquet, 'store', 8, backlog=1).run(0.1)"
+    environment = os.environ | {"PYTHONPATH": os.pathsep.join([str(ROOT), str(PROGRAMS)])}
+
+    ran = subprocess.run(
+        [sys.executable, "-c", program],
+        cwd=tmp_path,
+        env=environment,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+
+    assert "ran out too early" in ran.stderr
 
 
 @pytest.mark.heavy

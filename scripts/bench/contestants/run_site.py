@@ -1,4 +1,4 @@
-"""A site on one SQLite file, with buquet or huey: four web processes and two workers."""
+"""A site on one SQLite file, with buquet or huey: four web processes and their workers."""
 
 from __future__ import annotations
 
@@ -6,15 +6,18 @@ import argparse
 import json
 import logging
 import multiprocessing
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import date
+from math import ceil
+from pathlib import Path
 from random import Random
 from statistics import median
-from time import perf_counter, process_time
-from typing import Any
+from time import perf_counter, process_time, thread_time
+from typing import Any, Self
 
 from pydantic import BaseModel
 
@@ -23,6 +26,15 @@ WORKERS = 2
 STEADY_TASKS_A_SECOND = 30
 PATIENCE_SECONDS = 120
 TEXT = "x" * 1000
+
+WARM_UP = -1
+"""The number of a task that isn't measured."""
+
+BUSY_TASK_SECONDS = 0.04
+"""The CPU time of a CPU-bound task. Two workers finish at most 50 per second, while 30 arrive."""
+
+SPARE_BACKLOG = 150
+"""The workers start on the backlog before the first submit, and could otherwise finish it."""
 
 forks = multiprocessing.get_context("fork")
 pause = threading.Event().wait
@@ -131,49 +143,79 @@ class Huey:
 class Site:
     """The processes of one measurement. They note the times of each task in shared memory."""
 
-    def __init__(self, kind: type[Buquet | Huey], path: str, tasks: int) -> None:
-        self.kind, self.path, self.tasks = kind, path, tasks
+    settling_seconds = 0.5
+    """Without this pause, a worker's start-up would count as CPU time for its tasks."""
+
+    def __init__(
+        self, kind: type[Buquet | Huey], path: str, tasks: int, *, workers: int = WORKERS
+    ) -> None:
+        self.kind = kind
+        self.path = path
+        self.tasks = tasks
+        self.workers = workers
         self.sent, self.answered, self.started, self.ended = (
             forks.RawArray("d", tasks) for _ in range(4)
         )
-        self.cpu = forks.RawArray("d", WORKERS)
-        self.begin, self.end = forks.Barrier(WEB_PROCESSES + WORKERS), forks.Barrier(WORKERS + 1)
+        self.cpu = forks.RawArray("d", workers)
+        self.begin = forks.Barrier(WEB_PROCESSES + workers + 1)
+        self.end = forks.Barrier(workers + 1)
 
-    def run(self, gap: float, *, waits: bool = False) -> Site:
+    def run(self, gap: float, *, waits: bool = False) -> Self:
         """Run all tasks. Each web process submits every `gap` seconds on average."""
-        with processes(lambda _: self._connect(), 1) as [first]:
-            first.join()  # huey fails if two processes make its file at once
-        with (
-            processes(self._work, WORKERS),
-            processes(lambda index: self._serve(index, gap, waits=waits), WEB_PROCESSES) as web,
-        ):
-            for each in web:
-                each.join()
+        with self._running(gap, waits=waits):
             deadline = perf_counter() + PATIENCE_SECONDS
             while not all(self.ended):
-                if perf_counter() > deadline or any(each.exitcode for each in web):
+                if perf_counter() > deadline:
                     raise RuntimeError("Not all tasks were done.")
                 pause(0.05)
-            self.end.wait(PATIENCE_SECONDS)
-            self.end.wait(PATIENCE_SECONDS)  # until the workers have noted their CPU time
         return self
 
     def since_sent(self, times: Any) -> list[float]:
         """Return the milliseconds from each submit's beginning to these times, sorted."""
         return sorted(1000 * (time - sent) for time, sent in zip(times, self.sent, strict=True))
 
+    def cpu_per_task(self) -> float:
+        """Return the milliseconds of CPU time that all workers together took for each task."""
+        return 1000 * sum(self.cpu) / self.tasks
+
+    @contextmanager
+    def _running(self, gap: float, *, waits: bool = False) -> Iterator[None]:
+        """Submit all tasks, and keep measuring the workers' CPU time until the block ends."""
+        with processes(lambda _: self._prepare(), 1) as first:
+            join(first)  # huey fails if two processes make its file at once
+        with (
+            processes(self._work, self.workers),
+            processes(lambda index: self._serve(index, gap, waits=waits), WEB_PROCESSES) as web,
+        ):
+            self.begin.wait(PATIENCE_SECONDS)
+            join(web)
+            yield
+            self.end.wait(PATIENCE_SECONDS)
+            self.end.wait(PATIENCE_SECONDS)  # until the workers have noted their CPU time
+
+    def _prepare(self) -> None:
+        self._connect()
+
     def _connect(self) -> tuple[Buquet | Huey, Callable[..., Any]]:
         def echo(number: int, text: str) -> dict[str, Any]:
-            self.started[number] = perf_counter()
+            self._handle(number)
             return {"number": number, "length": len(text)}
 
         queue = self.kind(self.path)
         return queue, queue.declare(echo)
 
+    def _handle(self, number: int) -> None:
+        if number != WARM_UP:
+            self.started[number] = perf_counter()
+
+    def _note_end(self, number: int) -> None:
+        if number != WARM_UP:
+            self.ended[number] = perf_counter()
+
     def _work(self, index: int) -> None:
         queue, _ = self._connect()
-        queue.start_worker(lambda number: self.ended.__setitem__(number, perf_counter()))
-        pause(0.5)  # its start is not measured
+        queue.start_worker(self._note_end)
+        pause(self.settling_seconds)
         self.begin.wait(PATIENCE_SECONDS)
         begun = process_time()
         self.end.wait()
@@ -181,7 +223,10 @@ class Site:
         self.end.wait()
 
     def _serve(self, index: int, gap: float, *, waits: bool) -> None:
-        (queue, submit), rng = self._connect(), Random(index)
+        queue, submit = self._connect()
+        rng = Random(index)
+        # A process's first submit is slow, and four of those would decide the p99.
+        submit(WARM_UP, TEXT)
         self.begin.wait(PATIENCE_SECONDS)
         due = perf_counter()
         for number in range(index, self.tasks, WEB_PROCESSES):
@@ -193,6 +238,85 @@ class Site:
             if waits:
                 queue.result(submitted)
             self.answered[number] = perf_counter()
+
+
+class IdleSite(Site):
+    """A site with one worker, which has run a few tasks and gets no more."""
+
+    settling_seconds = 1.0
+
+    def __init__(self, kind: type[Buquet | Huey], path: str) -> None:
+        super().__init__(kind, path, tasks=0, workers=1)
+
+    def cpu_percent(self, seconds: float) -> float:
+        """Watch the worker for this long, and return the share of a core that it took."""
+        with self._running(0):
+            pause(seconds)
+        return 100 * self.cpu[0] / seconds
+
+
+class BusySite(Site):
+    """A site whose tasks are CPU-bound, and whose workers start with a backlog of them."""
+
+    def __init__(self, kind: type[Buquet | Huey], path: str, tasks: int, *, backlog: int) -> None:
+        super().__init__(kind, path, tasks)
+        self.backlog = backlog
+        # The backlog's tasks are numbered after those of the web processes.
+        self.started = forks.RawArray("d", tasks + backlog)
+        self.ended = forks.RawArray("d", tasks + backlog)
+
+    def run(self, gap: float, *, waits: bool = False) -> Self:
+        """Submit all tasks, but don't wait for the workers to catch up.
+
+        Raises:
+            RuntimeError: if the workers had no waiting task at some submit, or ran none.
+        """
+        with self._running(gap, waits=waits):
+            pass
+        for answered_at in self.answered:
+            stored = self.backlog + count_until(self.answered, answered_at)
+            waiting = stored - count_until(self.started, answered_at)
+            # Even without a backlog, each web process's latest task could be waiting.
+            if waiting <= WEB_PROCESSES:
+                raise RuntimeError(f"The backlog of {self.backlog} tasks ran out too early.")
+        if not any(self.ended):
+            raise RuntimeError("The workers finished no task of the backlog.")
+        return self
+
+    def tasks_per_second(self) -> float:
+        """Return how many tasks the workers finished per second."""
+        starts = [started_at for started_at in self.started if started_at]
+        return sum(map(bool, self.ended)) / (max(self.ended) - min(starts))
+
+    def _prepare(self) -> None:
+        _, submit = self._connect()
+        for number in range(self.tasks, self.tasks + self.backlog):
+            submit(number, TEXT)
+
+    def _handle(self, number: int) -> None:
+        super()._handle(number)
+        # By the wall clock, a task would do less work while it waits for the GIL.
+        done_at = thread_time() + BUSY_TASK_SECONDS
+        while thread_time() < done_at:
+            sum(each * each for each in range(1000))
+
+
+def count_until(times: Any, moment: float) -> int:
+    """Count the times up to a moment. Zero stands for something that hasn't happened."""
+    return sum(0 < time <= moment for time in times)
+
+
+def percentile(ordered: list[float], percent: int) -> float:
+    """Return the smallest of the sorted values that this percentage of them doesn't exceed."""
+    return ordered[ceil(len(ordered) * percent / 100) - 1]
+
+
+def join(started: list[Any]) -> None:
+    """Wait for processes, and raise `RuntimeError` if one has failed."""
+    for process in started:
+        process.join()
+        if process.exitcode:
+            raise RuntimeError(f"A process has exited with code {process.exitcode}.")
 
 
 @contextmanager
@@ -219,33 +343,60 @@ def submit_cpu(queue: Buquet | Huey, function: Callable[..., Any], value: Any, t
     return 1000 * (process_time() - begun) / times
 
 
-def main() -> None:
-    """Print the figures: times in milliseconds, and the rate in tasks a second."""
-    parser = argparse.ArgumentParser()
-    parser.add_argument("path")
-    parser.add_argument("tasks", type=int)
-    parser.add_argument("queue", choices=("buquet", "huey"))
-    given = parser.parse_args()
-    kind, few = {"buquet": Buquet, "huey": Huey}[given.queue], max(given.tasks // 10, 1)
+def import_buquet_from(folder: Path) -> None:
+    """Import the package in this folder, instead of the one that is installed."""
+    sys.path.insert(0, str(folder))
+    import buquet  # noqa: PLC0415 -- huey's Python lacks it
+
+    imported = Path(buquet.__file__).parent
+    if imported != folder / "buquet":
+        raise RuntimeError(f"Expected the package in {folder}, but imported {imported}.")
+
+
+def measure(kind: type[Buquet | Huey], path: str, tasks: int) -> dict[str, float]:
+    """Return the figures. `tasks` run flat out, and the other sizes are in proportion."""
+    few = max(tasks // 16, 1)
+    busy_tasks = max(tasks // 5, 1)
+    idle_seconds = max(tasks / 800, 0.2)
     gap = WEB_PROCESSES / STEADY_TASKS_A_SECOND
 
-    alone = kind(f"{given.path}-typed")  # first, so that the processes inherit its imports
-    full = Site(kind, f"{given.path}-full", given.tasks).run(0)
-    steady = Site(kind, f"{given.path}-steady", few).run(gap)
-    trips = Site(kind, f"{given.path}-trips", max(few // 2, 1)).run(gap, waits=True)
-    figures = {
+    alone = kind(f"{path}-typed")  # first, so that the processes inherit its imports
+    full = Site(kind, f"{path}-full", tasks).run(0)
+    steady = Site(kind, f"{path}-steady", few).run(gap)
+    four = Site(kind, f"{path}-four", few, workers=4).run(gap)
+    trips = Site(kind, f"{path}-trips", max(few // 2, 1)).run(gap, waits=True)
+    busy = BusySite(kind, f"{path}-busy", busy_tasks, backlog=busy_tasks + SPARE_BACKLOG).run(gap)
+    return {
         "done": sum(map(bool, full.ended)),
-        "rate": given.tasks / (max(full.ended) - min(full.sent)),
+        "rate": tasks / (max(full.ended) - min(full.sent)),
         "submit": median(full.since_sent(full.answered)),
         "slowest": max(full.since_sent(full.answered)),
+        "full_start": median(full.since_sent(full.started)),
         "start": median(steady.since_sent(steady.started)),
-        "worker": 1000 * sum(steady.cpu) / few,
+        "worker": steady.cpu_per_task(),
+        "four_workers": four.cpu_per_task(),
+        "idle": IdleSite(kind, f"{path}-idle").cpu_percent(idle_seconds),
         "trip": median(trips.since_sent(trips.answered)),
+        "busy_submit": percentile(busy.since_sent(busy.answered), 99),
+        "busy_rate": busy.tasks_per_second(),
         "string": submit_cpu(alone, take_string, TEXT, few),
         "dataclass": submit_cpu(alone, take_dataclass, order_of(Order, Line), few),
         "model": submit_cpu(alone, take_model, order_of(OrderModel, LineModel), few),
     }
-    print(json.dumps(figures))
+
+
+def main() -> None:
+    """Print the figures as JSON. `METRICS` in `site.py` has their units."""
+    parser = argparse.ArgumentParser()
+    parser.add_argument("path")
+    parser.add_argument("tasks", type=int)
+    parser.add_argument("queue", choices=("buquet", "huey"))
+    parser.add_argument("--package", type=Path, help="the folder that holds the package buquet")
+    given = parser.parse_args()
+    if given.package:
+        import_buquet_from(given.package.resolve())
+    kind = {"buquet": Buquet, "huey": Huey}[given.queue]
+    print(json.dumps(measure(kind, given.path, given.tasks)))
 
 
 if __name__ == "__main__":
