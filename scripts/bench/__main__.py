@@ -11,7 +11,8 @@ from pathlib import Path
 REPO = Path(__file__).resolve().parents[2]
 sys.path[0] = str(REPO)  # not this folder: its modules would pass for others of the same name
 
-from scripts.bench.figures import Figure  # noqa: E402 -- of this very tree
+from scripts.bench.django_rows import ROWS  # noqa: E402 -- of this very tree
+from scripts.bench.figures import Figure  # noqa: E402
 from scripts.bench.groups import GROUPS, ON_SEAWEEDFS, WORKLOADS  # noqa: E402
 from scripts.bench.machine import machine  # noqa: E402
 from scripts.bench.report import as_json, console, show, worth  # noqa: E402
@@ -50,6 +51,14 @@ def arguments() -> argparse.Namespace:
         default=usual.part,
         help="part of the usual sizes: to try, not to measure",
     )
+    parser.add_argument(
+        "--queue",
+        action="append",
+        default=[],
+        choices=sorted({row.queue.package for row in ROWS}),
+        metavar="QUEUE",
+        help="measure only this queue in the django group; repeat it to compare several in turn",
+    )
     given = parser.parse_args()
     strange = set(given.groups) - set(WORKLOADS)
     if strange:
@@ -77,7 +86,9 @@ def measure(names: Sequence[str], settings: Settings, measured: dict[str, list[F
 def main() -> int:
     """Measure what the command line says; an aim that is missed is no error."""
     given = arguments()
-    settings = Settings(runs=given.runs, latency_ms=given.latency, part=given.part)
+    settings = Settings(
+        runs=given.runs, latency_ms=given.latency, part=given.part, queues=tuple(given.queue)
+    )
     measured: dict[str, list[Figure]] = {}
     try:
         measure(given.groups or list(GROUPS), settings, measured)

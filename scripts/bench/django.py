@@ -85,7 +85,9 @@ def measure(
     rows: Sequence[Row] = ROWS,
     trials: Sequence[Trial] = (speed, kill),
 ) -> Iterator[Figure]:
-    """Run the trials on those rows whose server is installed."""
+    """Run the trials on the chosen rows whose server is installed."""
+    if settings.queues:
+        rows = [row for row in rows if row.queue.package in settings.queues]
     available = []
     for row in rows:
         if reason := missing(row.store):
@@ -94,6 +96,7 @@ def measure(
             installed(row.queue)  # or pip would run during another row's kill trial
             available.append(row)
     if not available:
+        print("No row is left to measure.", file=sys.stderr)
         return
     with Stores() as stores:
         for trial in trials:

@@ -74,6 +74,13 @@ TASKS_DB = Queue(
     extras=("django-tasks", PSYCOPG),
 )
 Q2 = Queue(package="django-q2", app="with_q2", worker=(*MANAGE, "qcluster"), extras=(PSYCOPG,))
+POTATOQ = Queue(
+    package="potatoq",
+    app="with_potatoq",
+    worker=(*MANAGE, "potatoq", "worker", f"--concurrency={CONCURRENCY}"),
+    extras=(PSYCOPG,),
+    migrate=(*MANAGE, "potatoq", "migrate"),
+)
 CELERY_PREFORK = Queue(
     package="celery",
     app="with_celery",
@@ -106,9 +113,9 @@ PGQUEUER = Queue(
 )
 
 ROWS = (
-    *(Row("sqlite", queue) for queue in (BUQUET, HUEY, TASKS_DB, Q2)),
+    *(Row("sqlite", queue) for queue in (BUQUET, HUEY, TASKS_DB, Q2, POTATOQ)),
     *(Row("redis", queue) for queue in (CELERY_PREFORK, CELERY_THREADS, RQ)),
-    *(Row("postgres", queue) for queue in (BUQUET, TASKS_DB, Q2, PROCRASTINATE, PGQUEUER)),
+    *(Row("postgres", queue) for queue in (BUQUET, TASKS_DB, Q2, PROCRASTINATE, PGQUEUER, POTATOQ)),
 )
 
 

@@ -28,6 +28,8 @@ class Settings:
     """What is added to the round trip of each request to an S3 server."""
     part: float = 1.0
     """Which part of the usual sizes to measure."""
+    queues: tuple[str, ...] = ()
+    """The packages whose rows the `django` group measures. If empty, it measures all."""
 
     def sized(self, usual: int) -> int:
         """Return how many of the usual number to take."""

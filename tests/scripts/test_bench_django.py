@@ -34,6 +34,7 @@ def project(tmp_path):
                 "django-q2, PostgreSQL",
                 "procrastinate, PostgreSQL",
                 "pgqueuer, PostgreSQL",
+                "potatoq, PostgreSQL",
             ],
         ),
         ("django.kill.redis.celery-threads", django.kill, ["celery, threads, Redis"]),
@@ -44,6 +45,18 @@ def test_name_selects_a_trial_and_its_rows(name, trial, rows):
 
     assert selected["trials"] == [trial]
     assert [row.name for row in selected["rows"]] == rows
+
+
+def test_only_the_chosen_queues_are_installed_and_measured(monkeypatch):
+    installed = []
+    monkeypatch.setattr(django, "installed", installed.append)
+    settings = Settings(queues=("potatoq", "buquet"))
+    on_sqlite = WORKLOADS["django.speed.sqlite"]
+
+    names = on_sqlite(settings, trials=[lambda rows, *_: (row.name for row in rows)])
+
+    assert list(names) == ["buquet, SQLite", "potatoq, SQLite"]
+    assert {queue.package for queue in installed} == {"buquet", "potatoq"}
 
 
 def test_row_without_its_server_is_left_out_with_a_message(monkeypatch, tmp_path, capsys):

@@ -71,6 +71,11 @@ match APP:
             "retry": RECOVERY_SECONDS,
             "timeout": RECOVERY_SECONDS - 10,
         }
+    case "with_potatoq":
+        INSTALLED_APPS += ["potatoq.contrib.django"]
+        if store.scheme == "sqlite":
+            # Otherwise, its workers wouldn't sync their commits, as those of the other rows do.
+            POTATOQ = {"broker_transport_options": {"durable": True}}
     case "with_celery":
         CELERY_BROKER_URL = f"redis+socket://{store.path}"
         CELERY_BROKER_TRANSPORT_OPTIONS = {
