@@ -193,6 +193,17 @@ def record_cuts(*, fault=None, sqlite_version=None):
     return store.cuts
 
 
+def count_syncs_of_chain(*, length):
+    """Submit and run a chain, and return how many syncs that took."""
+    queue = Queue(SqliteStore(DATABASE))
+    previous = []
+    for _ in range(length):
+        previous = queue.submit("measure", "link", depends_on=previous)
+    new_worker(queue).run(burst=True)
+    assert queue.get(previous.id).status == "completed"
+    return count_syncs()
+
+
 if __name__ == "__main__":
     workload = globals()[sys.argv[1]]
     json.dump(workload(**json.loads(sys.argv[2])), sys.stdout)

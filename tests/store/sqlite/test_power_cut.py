@@ -141,3 +141,12 @@ def test_power_cut_reveals_commits_that_skip_their_sync(sync_library, folder, fa
     with pytest.raises(AssertionError, match=message):  # noqa: PT012 -- any cut may fail
         for cut in cuts:
             assert_survives(folder, cut)
+
+
+def test_chain_takes_about_two_syncs_per_link(sync_library, folder):
+    length = 200  # enough that creating the file and starting the worker hardly count
+
+    sync_count = run_workload(sync_library, folder, "count_syncs_of_chain", {"length": length})
+
+    # Each submit needs a sync, so a lower count would mean that the library misses some.
+    assert 1 <= sync_count / length <= 2.2
