@@ -1,7 +1,7 @@
 """A store that behaves like SQLite, for a simulated fleet."""
 
 from buquet import StoreUnavailable
-from buquet.store import MemoryStore, Store
+from buquet.store import Conflict, MemoryStore, Store
 from tests.fleet.cloud import Request
 from tests.simulation.engine import SimClock
 
@@ -16,10 +16,55 @@ class Disk(MemoryStore):
         self.fault = lambda request: None
         self.delay = lambda request: 0
         self._write_count = 0
+        self._is_in_commit = False
+        self._synced_objects = {}
+        """What a power cut would restore, for each key written since the last sync."""
 
-    def put(self, *arguments, **options):
+    def put(self, key, body, **options):
         self._write_count += 1
-        return super().put(*arguments, **options)
+        self._synced_objects.setdefault(key, self._objects.get(key))
+        answer = super().put(key, body, **options)
+        if not isinstance(answer, Conflict):
+            self._sync_unless_in_commit()
+        return answer
+
+    def delete(self, keys):
+        for key in keys:
+            if key in self._objects:  # SQLite doesn't sync a transaction that changes nothing
+                self._synced_objects.setdefault(key, self._objects[key])
+                super().delete([key])
+                self._sync_unless_in_commit()
+
+    def commit(self, change):
+        [answer] = self.commit_many([change])
+        return answer
+
+    def commit_many(self, changes):
+        """Make the changes in one transaction, which is synced if any of them is durable."""
+        self._is_in_commit = True
+        try:
+            answers = [MemoryStore.commit(self, change) for change in changes]
+        finally:
+            self._is_in_commit = False
+        has_written = any(not isinstance(answer, Conflict) for answer in answers)
+        if has_written and any(change.is_durable for change in changes):
+            self._synced_objects.clear()
+        return answers
+
+    def _sync_unless_in_commit(self):
+        if not self._is_in_commit:
+            self._synced_objects.clear()
+
+    def cut_power(self):
+        """Undo all changes since the last durable one."""
+        for key, synced in self._synced_objects.items():
+            if synced is None:
+                self._objects.pop(key, None)
+            else:
+                self._objects[key] = synced
+        self._synced_objects.clear()
+        self._keys = sorted(self._objects)
+        self._write_count += 1
 
     def revision(self):
         return self._write_count
