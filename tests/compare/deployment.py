@@ -9,7 +9,14 @@ from buquet import Limit, Queue, StoreError, Sweeper, Worker
 from buquet.testing import Crash
 from tests.compare.backlogs import QuickBacklog
 from tests.compare.outcomes import NEVER, Outcomes
-from tests.compare.plans import AIMED_INCIDENTS, CULPRIT_COUNTS, DATABASES, LASTING_SLOWDOWN
+from tests.compare.plans import (
+    AIMED_INCIDENTS,
+    CULPRIT_COUNTS,
+    DATABASES,
+    LASTING_SLOWDOWN,
+    POWER_CUT,
+)
+from tests.compare.power_cut import ChainsInPowerCut
 from tests.compare.web_app import WebApp
 from tests.fleet.capacity import Queueing, Throttling
 from tests.fleet.fleet import PRICES, new_fleet
@@ -71,6 +78,7 @@ class Deployment:
         self._quick_backlog = QuickBacklog(
             fleet, plan, self._outcomes, kill=self._kill, deploy=self._stop_and_restart
         )
+        self._chains = ChainsInPowerCut(fleet, plan, self._outcomes, cut_power=self._cut_power)
         fleet.handler = self._outcomes.handle
         Worker(fleet.queue).task("urgent", **FEATURES[plan.feature])(fleet.handler)
         if plan.store in STORES_WITH_CAPACITY:
@@ -88,7 +96,7 @@ class Deployment:
         self._start()
         for number, incident in enumerate(self.plan.incidents):
             delay = PHASE_SECONDS["before"] + number * SECOND_INCIDENT_DELAY
-            is_aimed = incident in AIMED_INCIDENTS
+            is_aimed = incident in (*AIMED_INCIDENTS, POWER_CUT)
             begin = self._begin_aimed_incident if is_aimed else self._begin_incident
             self._after(delay, begin, incident)
         durations = dict(PHASE_SECONDS)
@@ -117,6 +125,7 @@ class Deployment:
             "repeated tasks": outcomes.count_repeated(),
             "skipped hooks": outcomes.count_skipped_hooks(),
             **self._quick_backlog.figures(),
+            **self._chains.figures(),
             "catch-up time": round(self._finish_catch_up()),
         }
         for incident in NOISY_FIGURES.keys() & self.plan.incidents:
@@ -199,6 +208,8 @@ class Deployment:
             lambda seconds, context: self._run_long_suspect(number, seconds, context)
         )
         self._quick_backlog.register(worker, number)
+        if POWER_CUT in self.plan.incidents:  # one more task type would change all other runs
+            self._chains.register(worker)
         worker.queue.on_expired(self._note_expiry)
         self._start_command(process, partial(self._run_worker, number, worker))
         self._workers[number] = process, worker
@@ -230,6 +241,13 @@ class Deployment:
         process, _ = self._workers[number]
         process.die()
         self._start_worker(number)
+
+    def _cut_power(self):
+        for number, (process, _) in self._workers.items():
+            process.die()
+            self._restart_soon(number)
+        if self.plan.store == "sqlite":
+            self.fleet.bucket.cut_power()
 
     def _stop_and_restart(self, number):
         # Workers that overlap split a backlog into shares, which would also change its order.
@@ -313,6 +331,8 @@ class Deployment:
     def _begin_aimed_incident(self, incident):
         if incident == "long suspect":
             self.fleet.queue.submit("suspect", LONG_SUSPECT_SECONDS)
+        elif incident == POWER_CUT:
+            self._chains.begin()
         else:
             self._quick_backlog.begin(incident)
 

@@ -39,6 +39,12 @@ AIMED_SEED_INTERVAL = 7
 """Every seventh seed has an aimed incident. If this shared a factor with the number of `INCIDENTS`,
 those seeds would always displace the same incidents."""
 
+POWER_CUT = "power cut"
+"""An aimed incident for SQLite, the only store that lets a power cut undo a commit."""
+
+POWER_CUT_SEED_INTERVAL = 31
+"""A default run has at least two such seeds, and at most one of them has another aimed incident."""
+
 DATABASES = ("postgres", "postgres-far")
 STORES = ("aws", "aws-slow", "sqlite", "queueing", "throttling", *DATABASES)
 
@@ -111,6 +117,8 @@ def draw(seed, store=None):
     """Return the plan for a seed. Consecutive seeds go through all kinds of incident."""
     if seed % AIMED_SEED_INTERVAL == 0:
         return _draw_aimed(seed, store)
+    if seed % POWER_CUT_SEED_INTERVAL == 0:
+        return _draw_power_cut(seed, store)
     plan = _draw_deployment(seed)
     ways = ["directly"] * 4 + ["on commit", "outbox"]
     plan = plan._replace(submits=random.Random(f"submits {seed}").choice(ways))
@@ -146,6 +154,20 @@ def _draw_aimed(seed, store):
             crash_after = choice([2, 10])
             return plan._replace(shares_machine=True, crash_after=crash_after, extra_seconds=100)
     return plan
+
+
+def _draw_power_cut(seed, store):
+    """Return a plan with light traffic, because each submit also syncs all earlier commits."""
+    choice = random.Random(f"power cut {seed}").choice
+    return Plan(
+        incidents=(POWER_CUT,),
+        store=store or "sqlite",
+        threads=(8,),  # with a second worker, a cut sometimes has no effect on the chains
+        rate=0.5,
+        ttl=choice([60, 90, 120]),
+        extra_seconds=120,  # so that the run outlasts a wait for the three-minute check
+        seed=seed,
+    )
 
 
 def _draw_deployment(seed):

@@ -10,13 +10,16 @@ from tests.compare.__main__ import DEFAULT_SEED_COUNT, main, report
 from tests.compare.backlogs import TASKS_IN_DEPLOY
 from tests.compare.comparison import find_lasting_trouble, runner_for, worse_figures
 from tests.compare.outcomes import Outcomes
-from tests.compare.plans import AIMED_INCIDENTS, DATABASES, INCIDENTS, Plan, draw
+from tests.compare.plans import AIMED_INCIDENTS, DATABASES, INCIDENTS, POWER_CUT, Plan, draw
 from tests.fleet.fleet import new_fleet
 from tests.released import RELEASES
 from tests.released.code import ROOT, released_package
 
 SMALL_SEED = "5"
 """A seed with one worker and little traffic, which is quick to run."""
+
+POWER_CUT_SEED = 31
+"""A power cut in which the chains' deadlines are longer than a lease."""
 
 
 @pytest.fixture(scope="module")
@@ -49,9 +52,9 @@ def default_plans(first_seed):
     return [draw(seed) for seed in range(first_seed, first_seed + DEFAULT_SEED_COUNT)]
 
 
-def copy_package(folder, patch):
-    """Copy the working tree's package into a folder, and make it run `patch` when imported."""
-    shutil.copytree(ROOT / "buquet", folder / "buquet")
+def copy_package(folder, patch, source=ROOT):
+    """Copy a version of the package into a folder, and make it run `patch` when imported."""
+    shutil.copytree(source / "buquet", folder / "buquet")
     with (folder / "buquet/__init__.py").open("a") as file:
         file.write(patch)
     return folder
@@ -84,7 +87,7 @@ def test_every_default_run_has_each_incident_and_each_aimed_one_on_both_kinds_of
         on_database = {plan.incidents[0] for plan in plans if plan.store in DATABASES}
         elsewhere = {plan.incidents[0] for plan in plans if plan.store not in DATABASES}
 
-        assert on_database | elsewhere == {*INCIDENTS, *AIMED_INCIDENTS}
+        assert on_database | elsewhere == {*INCIDENTS, *AIMED_INCIDENTS, POWER_CUT}
         assert on_database & elsewhere >= set(AIMED_INCIDENTS)
 
 
@@ -108,6 +111,27 @@ def test_aimed_incident_finds_a_released_regression(around_large_groups, inciden
     old, new = (run(plan, 0) for run in around_large_groups)
 
     findings = worse_figures([(phase, name) for name in names], lambda _: old, lambda _: new)
+
+    assert [finding.partition(" (")[0] for finding in findings] == names
+
+
+def test_power_cut_shows_dependents_that_are_blocked_again(around_large_groups, tmp_path):
+    _, run_old = around_large_groups
+    patch = (
+        "from buquet.core.commit import Commit\n"
+        "Commit.is_claim = property(\n"
+        "    lambda commit: {each.event for _, each in commit.revisions} - {'unblocked'}\n"
+        "    == {'claimed'}\n"
+        ")\n"
+    )
+    plan = draw(POWER_CUT_SEED)
+    with runner_for(copy_package(tmp_path, patch, released_package("066261b7"))) as run_new:
+        new = run_new(plan, 0)
+    names = ["missed deadlines", "chain time"]
+
+    findings = worse_figures(
+        [("whole run", name) for name in names], lambda _: run_old(plan, 0), lambda _: new
+    )
 
     assert [finding.partition(" (")[0] for finding in findings] == names
 
