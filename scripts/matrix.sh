@@ -2,10 +2,11 @@
 # Tests with other versions than those in .venv. Run it through `make matrix`.
 # Each argument names an environment in .matrix: PYTHON-DJANGO, such as 3.14-6.1, or PYTHON-lowest
 # for the lowest versions that pyproject.toml allows. A missing Python is a failure.
+# The argument sqlite-3.24 tests the store on that SQLite instead, using micromamba and gcc.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-(($#)) || set -- 3.11-lowest 3.11-5.2 3.{12,13,14}-{5.2,6.0,6.1}
+(($#)) || set -- 3.11-lowest 3.11-5.2 3.{12,13,14}-{5.2,6.0,6.1} sqlite-3.24
 
 if command -v pyenv >/dev/null; then # have it offer all that it has, not only the one in use
     PYENV_VERSION=$(pyenv versions --bare | paste -sd: -)
@@ -70,9 +71,27 @@ run() {
         --numprocesses logical --maxprocesses 4 --dist worksteal
 }
 
+test_old_sqlite() (
+    folder=$PWD/.matrix/$1 version=${1#sqlite-}
+    [[ -d $folder ]] || micromamba create --yes --quiet --prefix "$folder" --no-deps \
+        --override-channels --channel conda-forge "sqlite=$version"
+    # Python's module won't load without these newer functions, which buquet never calls.
+    printf 'int sqlite3_%s(void) { return 1; }\n' create_window_function serialize deserialize |
+        gcc -shared -fPIC -x c - -o "$folder/stubs.so"
+    export LD_PRELOAD="$folder/lib/libsqlite3.so.0 $folder/stubs.so"
+    # A Python with a built-in SQLite would ignore the preloaded library.
+    .venv/bin/python -c "import sqlite3; assert sqlite3.sqlite_version.startswith('$version')" &&
+        .venv/bin/python -m pytest tests/store/{sqlite,test_conformance.py} --quiet \
+            -k sqlite -m 'not long'
+)
+
 failed=()
 for name; do
     echo "--- $name"
+    if [[ $name == sqlite-* ]]; then
+        test_old_sqlite "$name" || failed+=("$name")
+        continue
+    fi
     python=${name%%-*} versions=${name#*-} quick=("${quick_tests[@]}") long=("${long_tests[@]}")
     [[ $versions == lowest ]] && quick=("${lowest_quick_tests[@]}") long=("${lowest_long_tests[@]}")
     if ! "python$python" -c ''; then
