@@ -63,7 +63,7 @@ class Clock(Protocol):
         """Return the wall time, as an aware datetime in UTC."""
 
     def monotonic(self) -> float:
-        """Return the seconds since some fixed point. The value never decreases."""
+        """Return the seconds since some fixed point, usually the boot. It never decreases."""
 
     def event(self) -> Event:
         """Make an event whose timeouts follow this clock."""

@@ -208,7 +208,7 @@ class Scene:
 
     def slow_claim(self):
         def observe(commit):
-            if commit.is_claim:
+            if {revision.event for _, revision in commit.revisions} == {"claimed"}:
                 self.later()
 
         self.queue.ledger.observers.append(observe)

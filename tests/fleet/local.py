@@ -16,6 +16,7 @@ class Disk(MemoryStore):
         self.fault = lambda request: None
         self.delay = lambda request: 0
         self._write_count = 0
+        self.booted_at = 0.0
         self._is_in_commit = False
         self._synced_objects = {}
         """What a power cut would restore, for each key written since the last sync."""
@@ -56,7 +57,8 @@ class Disk(MemoryStore):
             self._synced_objects.clear()
 
     def cut_power(self):
-        """Undo all changes since the last durable one."""
+        """Undo all changes since the last durable one, and boot the machine again."""
+        self.booted_at = self.clock.monotonic()
         for key, synced in self._synced_objects.items():
             if synced is None:
                 self._objects.pop(key, None)
@@ -76,6 +78,7 @@ class Connection(Store):
     shares_commits = True
 
     def __init__(self, fleet, process):
+        process.booted_at = fleet.bucket.booted_at
         self.clock = SimClock(process)
         self._fleet = fleet
         self._process = process

@@ -163,6 +163,8 @@ class Process:
     """Seconds that its wall clock is ahead of the store's."""
     drift: float = 0.0
     """Seconds that its clocks gain in a second."""
+    booted_at: float = 0.0
+    """The time at which its monotonic clock showed zero."""
     is_dead: bool = False
     paused_until: float = 0.0
     pauses: tuple[tuple[float, float], ...] = ()
@@ -405,7 +407,7 @@ class SimClock:
         return _moment(self._process.local(self._process.engine.time) + self._process.offset)
 
     def monotonic(self) -> float:
-        return self._process.local(self._process.engine.time)
+        return self._process.local(self._process.engine.time - self._process.booted_at)
 
     def event(self) -> SimEvent:
         return SimEvent(self._process)

@@ -1,0 +1,102 @@
+"""On SQLite, a dependent doesn't wait for a sweep if a power cut undoes its unblocking."""
+
+from unittest import mock
+
+import pytest
+
+from buquet import TaskStatus
+from tests.fleet.fleet import new_fleet
+from tests.support.planted_faults import caught
+
+BOOT_SECONDS = 10
+TTL = 40
+"""Shorter than a lease, and than the wait for a new worker's first sweep."""
+
+
+@pytest.fixture
+def fleet():
+    with new_fleet(1, "sqlite") as fleet:
+        yield fleet
+
+
+def finish_dependency_and_cut_power(fleet, **options):
+    """Cut the power just after a dependent is unblocked, and return the dependent's id."""
+    fleet.start()
+    dependency = fleet.submit(1)
+    dependent = fleet.submit(5, depends_on=dependency, **options)
+    while fleet.queue.get(dependent).is_waiting:
+        fleet.run(0.01)
+    for process in fleet.processes:
+        process.die()
+    fleet.bucket.cut_power()
+    return dependent
+
+
+def restart(fleet, **options):
+    fleet.run(BOOT_SECONDS)
+    fleet.start(**options)
+
+
+@pytest.mark.parametrize("burst", [False, True])
+def test_new_worker_runs_a_dependent_that_is_blocked_again(fleet, burst):
+    dependent = finish_dependency_and_cut_power(fleet, ttl=TTL)
+    assert fleet.queue.get(dependent).is_waiting
+
+    restart(fleet, burst=burst)
+    fleet.run(10)
+
+    assert fleet.queue.get(dependent).status is TaskStatus.COMPLETED
+
+
+def test_delayed_dependent_starts_on_time(fleet):
+    dependent = finish_dependency_and_cut_power(fleet, delay=30)
+
+    restart(fleet)
+    fleet.run(30)
+
+    assert fleet.queue.get(dependent).status is TaskStatus.COMPLETED
+
+
+def test_new_worker_reads_no_blocked_batch_without_a_reboot(fleet):
+    fleet.run(1)
+    dependency = fleet.submit(1, delay=3600)
+    dependent = fleet.queue.get(fleet.submit(1, depends_on=dependency))
+    keys = []
+    fleet.bucket.fault = lambda request: keys.append(request.params["Key"])
+
+    restart(fleet)
+    fleet.run(10)
+
+    assert keys
+    assert not [key for key in keys if dependent.batch_id in key]
+
+
+def _without_uptime(note_page, checks, page, **options):
+    with mock.patch.object(checks._ledger.store.clock, "monotonic", return_value=1e9):
+        return note_page(checks, page, **options)
+
+
+def _with_every_unblocking_undone(is_durable, commit):
+    events = {revision.event for _, revision in commit.revisions}
+    return events != {"unblocked"} and is_durable(commit)
+
+
+@pytest.mark.parametrize(
+    "fault",
+    [
+        caught(
+            "a new worker doesn't check the batches from before the boot",
+            "worker.dependency_checks.DependencyChecks.note_page",
+            _without_uptime,
+            test_new_worker_runs_a_dependent_that_is_blocked_again,
+        ),
+        caught(
+            "unblocking a delayed task doesn't wait for the disk",
+            "core.commit.Commit.is_durable",
+            _with_every_unblocking_undone,
+            test_delayed_dependent_starts_on_time,
+        ),
+    ],
+)
+def test_planted_fault_is_caught(fault, request):
+    fault.assert_fails_its_test(request)
