@@ -19,7 +19,10 @@ CONSTANTS = {
         "worker.scheduler.finding.scans.SHORT_PAGE_KEYS",
         "worker.scheduler.finding.peeks.SHORT_PAGE_KEYS",
     ],
-    "watch": ["worker.scheduler.finding.pace.REVISION_CHECK_SECONDS"],
+    "watch": [
+        "worker.scheduler.finding.pace.REVISION_CHECK_SECONDS",
+        "worker.scheduler.finding.pace.MIN_LOCAL_POLL_SECONDS",
+    ],
     "full keys": ["worker.scheduler.limits.grants.MAX_LIMIT_READS_PER_POLL"],
     "spent keys": ["worker.scheduler.limits.grants.MAX_REMEMBERED_FULL_LIMITS"],
     "misses": ["worker.scheduler.choosing.order.MAX_FULL_LIMIT_READS_IN_A_ROW"],
