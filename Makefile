@@ -10,6 +10,7 @@ DOCS_OUT := build/docs
 # A venv that works is kept. Made again by another Python, it would run the old interpreter on the new one's library.
 ENSURE_VENV := { $(BIN)/python -m pip --version >/dev/null 2>&1 || $(PYTHON) -m venv --clear .venv; }
 INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt
+IS_FREE_THREADED := $(BIN)/python -c 'import sys, sysconfig; sys.exit(not sysconfig.get_config_var("Py_GIL_DISABLED"))'
 CORES := $(shell $(PYTHON) -c 'import os; print(os.cpu_count() or 1)')
 # One more than there are cores, since many long tests wait for other processes.
 PROCESSES := $(shell $(PYTHON) -c 'print(min(1 + $(CORES), 4))')
@@ -32,6 +33,7 @@ $(INSTALLED): pyproject.toml constraints.txt buquet/version.py
 $(TEST_READY): $(INSTALLED)
 	$(INSTALL) pip
 	$(INSTALL) --group test
+	$(IS_FREE_THREADED) || $(INSTALL) --group gil
 	@touch $@
 
 # These need the test group too, since mypy and the API reference import Django and Flask.

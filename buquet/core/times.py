@@ -9,7 +9,7 @@ from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 from typing import Any
 
-import orjson
+import msgspec
 from attrs import Attribute, asdict
 
 from buquet.errors import InvalidOptions, in_seconds
@@ -160,9 +160,9 @@ def fields_as_json(value: Any, *but: str) -> dict[str, Any]:
 @lru_cache(maxsize=256)
 def rfc3339(moment: datetime) -> str:
     """Format a time as it is stored: in UTC, with microseconds."""
-    # orjson is quicker, but leaves out a fraction of zero, and refuses subclasses.
+    # msgspec is quicker, but leaves out a fraction of zero, and refuses subclasses.
     if moment.microsecond and moment.tzinfo is UTC and type(moment) is datetime:
-        return orjson.dumps(moment, option=orjson.OPT_UTC_Z)[1:-1].decode()
+        return msgspec.json.encode(moment)[1:-1].decode()
     return moment.isoformat(timespec="microseconds").replace("+00:00", "Z")
 
 
