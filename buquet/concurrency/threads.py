@@ -6,11 +6,13 @@ A `ThreadPoolExecutor` would refuse all work once the main thread has ended.
 from __future__ import annotations
 
 import os
+import sys
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, suppress
+from contextvars import Context, copy_context
 from functools import partial
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
@@ -22,11 +24,35 @@ T = TypeVar("T")
 _turns: WeakKeyDictionary[object, dict[tuple[int, type], threading.RLock]] = WeakKeyDictionary()
 """Each owner's lock, by process and type of lock: a forked child lacks its parent's threads."""
 
+THREADS_INHERIT_CONTEXT = bool(getattr(sys.flags, "thread_inherit_context", False))
+"""Whether a new thread gets its starter's context variables, as on free-threaded Python."""
+
+
+def empty_context() -> Context:
+    """Return a context without the caller's variables, like that of a new thread on any build."""
+    context = Context()
+    # Free-threaded Python keeps `catch_warnings` in a variable. Elsewhere, it covers all threads.
+    for variable, value in copy_context().items():
+        if variable.name == "_warnings_context":
+            context.run(variable.set, value)
+    return context
+
+
+def new_thread(
+    target: Callable[[], object], *, name: str, daemon: bool | None = True
+) -> threading.Thread:
+    """Return an unstarted thread that inherits no context variables.
+
+    Otherwise, a worker that starts during a web request would run every task inside that request.
+    """
+    options: dict[str, Any] = {"context": empty_context()} if THREADS_INHERIT_CONTEXT else {}
+    return threading.Thread(target=target, name=f"buquet-{name}", daemon=daemon, **options)
+
 
 def start_thread(target: Callable[[], None], *, name: str, daemon: bool | None) -> None:
     """Call a function in a new thread, or in this one if no other can be started."""
     try:
-        threading.Thread(target=target, name=f"buquet-{name}", daemon=daemon).start()
+        new_thread(target, name=name, daemon=daemon).start()
     except RuntimeError:  # the system has no more threads, or Python is shutting down
         target()
 

@@ -21,7 +21,7 @@ from attrs import define, evolve
 from buquet.clock import Clock
 from buquet.concurrency.fan_out import current_hook_block
 from buquet.concurrency.fork import Forkable, watch_forks
-from buquet.concurrency.threads import take_each
+from buquet.concurrency.threads import THREADS_INHERIT_CONTEXT, take_each
 from buquet.concurrency.user_code import flush_output, own_context
 from buquet.core import payload
 from buquet.core.model import PAYLOAD_FIELDS, Task, changed, unread_payloads
@@ -47,6 +47,7 @@ class SubmitScope(Protocol):
     is_open: bool
     batches: list[str]
     """The ids of the batches that were submitted while this scope was open."""
+    thread_id: int
 
 
 Call = Callable[[], object]
@@ -137,6 +138,9 @@ class HookBlock:
         self.loop = submit_scope.get()
         self.is_open = True
         self.thread_id = threading.get_ident()
+        # A thread that a handler has started would otherwise leave its hooks to the handler's loop.
+        if THREADS_INHERIT_CONTEXT and self.loop and self.loop.thread_id != self.thread_id:
+            self.loop = None
         self._calls: deque[Call] = deque()
 
     def __enter__(self) -> None:

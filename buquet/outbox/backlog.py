@@ -19,6 +19,7 @@ from attrs import evolve
 
 from buquet.client.queue import Queue
 from buquet.clock import SystemClock
+from buquet.concurrency.threads import new_thread
 from buquet.core import texts
 from buquet.outbox import threads
 from buquet.outbox.relay import Relay
@@ -155,7 +156,7 @@ class Backlog:
         Each database gets its own thread, so that one that hangs does not hold up the others.
         """
         pollers = [
-            threading.Thread(target=self._poll, args=[relay], name="buquet-outbox", daemon=True)
+            new_thread(partial(self._poll, relay), name="outbox")
             for relay in self._relays
             if relay.table.can_poll
         ]

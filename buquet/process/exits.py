@@ -21,6 +21,7 @@ from typing import NoReturn
 
 from buquet import errors
 from buquet.clock import SystemClock
+from buquet.concurrency.threads import new_thread
 from buquet.core.texts import clean
 from buquet.errors import BuquetError, SubmitUnclear, shortened
 from buquet.process import lifeline, stderr, stdout
@@ -153,7 +154,7 @@ class ExitWatchdog:
     def start(self) -> None:
         """Start the thread that forces the process to exit when its deadline has passed."""
         self.is_started = True
-        threading.Thread(target=self._watch, name="buquet-last-resort", daemon=True).start()
+        new_thread(self._watch, name="last-resort").start()
 
     def exit_within(self, seconds: float, code: int) -> None:
         """Force an exit with this code, unless the process ends by itself within `seconds`.
@@ -170,9 +171,7 @@ class ExitWatchdog:
             left = None if self._deadline is None else self._deadline - self._clock.monotonic()
             self._changed.wait(left)
             self._changed.clear()
-        reporter = threading.Thread(
-            target=_report_what_blocks_exit, name="buquet-report", daemon=True
-        )
+        reporter = new_thread(_report_what_blocks_exit, name="report")
         with suppress(RuntimeError):  # too many threads, or the interpreter is nearly gone
             reporter.start()
             reporter.join(EXIT_MESSAGE_TIMEOUT_SECONDS)

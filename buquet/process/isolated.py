@@ -26,6 +26,7 @@ from attrs import evolve
 
 from buquet.client.queue import Queue
 from buquet.client.registry import Registry
+from buquet.concurrency.threads import new_thread
 from buquet.concurrency.user_code import own_context
 from buquet.core.model import Task
 from buquet.core.records import Progress
@@ -142,7 +143,7 @@ class _AttemptServer:
     def serve(self) -> None:
         """Run attempts until the worker closes the socket."""
         self._restore_process_state()
-        threading.Thread(target=self._listen, name="buquet-listener", daemon=True).start()
+        new_thread(self._listen, name="listener").start()
         self._channel.send(StartupMessage())
         while self._run_next():
             pass

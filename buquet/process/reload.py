@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import logging
 import sys
-import threading
 import traceback
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from buquet.clock import SystemClock
+from buquet.concurrency.threads import new_thread
 from buquet.worker.execute.tracebacks import is_library_file
 
 logger = logging.getLogger(__name__)
@@ -30,7 +30,7 @@ class SourceWatcher:
         self._extra_files = set(extra_files)
         self._first_stamps = {path: _mtime_and_size(path) for path in self._watched_files()}
         self._stop = SystemClock().event()
-        self._thread = threading.Thread(target=self._watch, name="buquet-reload", daemon=True)
+        self._thread = new_thread(self._watch, name="reload")
 
     def __enter__(self) -> SourceWatcher:
         self._thread.start()

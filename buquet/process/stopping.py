@@ -83,7 +83,7 @@ class StopRequests:
             if not was_told:
                 logger.warning("The supervisor is gone: this process is stopping.")
 
-        start_thread("buquet-lifeline", listen)
+        threads.new_thread(listen, name="lifeline").start()
 
     def _increase_count_to(self, count: int) -> None:
         with self._lock:
@@ -112,7 +112,7 @@ def handling_signals(
 
     refuse_threads_patched_by("gevent")
     read_end, write_end = open_signal_pipe()
-    start_thread("buquet-signals", lambda: _read_signal_pipe(read_end, requests))
+    threads.new_thread(lambda: _read_signal_pipe(read_end, requests), name="signals").start()
     descriptor_before = signal.set_wakeup_fd(write_end, warn_on_full_buffer=False)
     try:
         with signal_handlers((*STOP_SIGNALS, WAKE_MAIN_THREAD_SIGNAL), on_signal):
@@ -159,8 +159,3 @@ def _read_signal_pipe(read_end: int, requests: StopRequests) -> None:
             if number in STOP_SIGNALS:
                 requests.on_signal(number)
     os.close(read_end)
-
-
-def start_thread(name: str, target: Callable[[], None]) -> None:
-    """Start a daemon thread."""
-    threading.Thread(target=target, name=name, daemon=True).start()

@@ -31,6 +31,7 @@ from attrs import define
 from buquet import system
 from buquet.clock import Clock, SystemClock
 from buquet.concurrency.backoff import backoff_seconds
+from buquet.concurrency.threads import new_thread
 from buquet.process import exits, exporter, lifeline, stdout, stopping
 from buquet.process.exits import BURST_LEFT_TASKS, DONE, RESTART_REQUESTED
 from buquet.process.lifeline import Lifeline
@@ -204,7 +205,7 @@ class Supervisor:
         self.counters["started"] += 1
         logger.info("Process %d has pid %d.", slot.number, slot.process.pid)
         watch = partial(self._wait_for_exit, slot, slot.process)
-        stopping.start_thread(f"buquet-process-{slot.number}", watch)
+        new_thread(watch, name=f"process-{slot.number}").start()
 
     def _spawn(self, number: int) -> tuple[subprocess.Popen[bytes], Lifeline]:
         ours, theirs = socket.socketpair()

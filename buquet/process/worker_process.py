@@ -12,6 +12,7 @@ from weakref import ref
 from attrs import evolve
 
 from buquet.clock import SystemClock
+from buquet.concurrency.threads import new_thread
 from buquet.core import texts
 from buquet.core.times import format_duration, rfc3339
 from buquet.errors import BuquetError, ConfigurationError
@@ -73,7 +74,7 @@ class WorkerProcess:
         ):
             if self.supervisor is not None:
                 requests.follow(self.supervisor)
-                stopping.start_thread("buquet-alive", _send_keepalives)
+                new_thread(_send_keepalives, name="alive").start()
             worker = self._load_worker()
             lifeline.tell_supervisor(
                 lifeline.GRACE_PERIOD_MESSAGE, worker.settings.grace.total_seconds()

@@ -10,11 +10,12 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
+from contextvars import Context
 from functools import partial
 from typing import Any, TypeVar
 
 from buquet.concurrency import hosts
-from buquet.concurrency.threads import call_for
+from buquet.concurrency.threads import call_for, new_thread
 from buquet.events.hooks import as_worker_thread
 
 logger = logging.getLogger(__name__)
@@ -29,7 +30,8 @@ class Background:
     """The thread of one `Worker.start`, given the worker's `run` and `stop`."""
 
     def __init__(self, run: Callable[[], object], stop: Callable[..., None]) -> None:
-        self.thread = threading.Thread(target=self._work, name="buquet-worker", daemon=True)
+        # This thread outlives its starter's `catch_warnings` block, so it mustn't keep even that.
+        self.thread = Context().run(new_thread, self._work, name="worker")
         self.is_program_ending = False
         self._run = run
         self._stop = stop
@@ -58,7 +60,7 @@ class Background:
         # worker stop before any exit handler that those hooks have registered.
         atexit.register(self._stop_and_wait)
         self._outcome.add_done_callback(self._note_end)
-        threading.Thread(target=self._watch_for_exit, name="buquet-exit", daemon=True).start()
+        new_thread(self._watch_for_exit, name="exit").start()
 
     def call_in_starter(self, function: Callable[..., T], *arguments: Any) -> T:
         """During the startup, call a function in the thread that waits in `start`.

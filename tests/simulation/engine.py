@@ -419,7 +419,9 @@ class SimClock:
 class SimThread:
     """What `threading.Thread` is to the code under test."""
 
-    def __init__(self, *, target: Callable[[], None], name: str, daemon: bool) -> None:
+    def __init__(
+        self, *, target: Callable[[], None], name: str, daemon: bool, context: object = None
+    ) -> None:
         self._target = target
         self._name = name
         self._fiber: Fiber | None = None

@@ -10,7 +10,6 @@ from contextlib import ExitStack, contextmanager, suppress
 from ipaddress import ip_address
 from pathlib import PurePath
 from socketserver import TCPServer, ThreadingMixIn
-from threading import Thread
 from typing import Annotated, Any
 from urllib.parse import quote
 from wsgiref.simple_server import WSGIRequestHandler, WSGIServer
@@ -24,6 +23,7 @@ from buquet.cli.session import Session, warn_if_store_has_no_queue
 from buquet.client import hints
 from buquet.client.queue import Queue
 from buquet.clock import SystemClock
+from buquet.concurrency.threads import new_thread
 from buquet.errors import ConfigurationError, StoreError
 from buquet.process import stdout
 from buquet.process.exits import DONE
@@ -107,7 +107,7 @@ def dashboard(
             stdout.flush()
             show.note("Open this link. Press Ctrl-C to stop the dashboard.")
             with stop_on_signal(SystemClock(), DONE) as stop:
-                Thread(target=server.serve_forever, name="buquet-dashboard", daemon=True).start()
+                new_thread(server.serve_forever, name="dashboard").start()
                 stop.wait()
                 server.shutdown()
 

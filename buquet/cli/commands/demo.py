@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import os
 import sys
-import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -23,6 +22,7 @@ from rich.text import Text
 from buquet.cli.output import lists, show, tables
 from buquet.cli.session import Session
 from buquet.client.queue import Queue, connect
+from buquet.concurrency.threads import new_thread
 from buquet.core import texts
 from buquet.core.model import Task, TaskStatus
 from buquet.core.retry import RetryPolicy
@@ -187,7 +187,7 @@ def _run_scenes(queue: Queue, update: Callable[[_DemoState], None]) -> _DemoStat
     """
     worker = _make_worker(queue)
     clock = queue.store.clock
-    thread = threading.Thread(target=worker.run, name="buquet-demo-worker")
+    thread = new_thread(worker.run, name="demo-worker", daemon=None)
     for scene in SCENES:
         queue.submit_many([(scene.task_type, scene.input)] * scene.count, **scene.options)
     begun = clock.monotonic()

@@ -8,6 +8,7 @@ for a submit.
 from __future__ import annotations
 
 import atexit
+import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from contextvars import Context, copy_context
@@ -15,6 +16,7 @@ from typing import Protocol
 
 from buquet.client.draining.eager import Eager, ImmediateModeQueue
 from buquet.client.draining.order import TaskSortKey
+from buquet.concurrency.threads import empty_context
 from buquet.core.commit import Commit
 from buquet.core.model import Task, changed
 from buquet.errors import ConfigurationError
@@ -58,6 +60,7 @@ class Loop:
         """Whether the loop has begun to run tasks. From then on, submits are nested."""
         self.is_open = False
         self.batches: list[str] = []
+        self.thread_id = threading.get_ident()
         self._outer = current_loop()
         self._queues: dict[ImmediateMode, None] = {}
         self._has_new_work = False
@@ -140,7 +143,7 @@ class Loop:
         Only Flask's application context is copied, unless it carries a request. A script that calls
         `drain` inside that context has no other way to pass it to the tasks of a plain `Worker`.
         """
-        fresh = Context()
+        fresh = empty_context()
         fresh.run(submit_scope.set, self)
         for variable, value in copy_context().items():
             if variable.name == "flask.app_ctx" and not getattr(value, "has_request", False):

@@ -10,6 +10,7 @@ from enum import Enum
 from itertools import count
 
 from buquet.clock import Clock
+from buquet.concurrency.threads import new_thread
 from buquet.events.hooks import as_worker_thread
 from buquet.worker.timer import Timer
 
@@ -71,7 +72,7 @@ class Threads:
             self.forget(threading.current_thread())
 
         name = name or f"{group.value}-{next(self._numbers[group])}"
-        thread = threading.Thread(target=run_or_fail, name=f"buquet-{name}", daemon=True)
+        thread = new_thread(run_or_fail, name=name)
         self._running[thread] = group
         try:
             thread.start()
