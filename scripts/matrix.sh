@@ -2,11 +2,12 @@
 # Tests with other versions than those in .venv. Run it through `make matrix`.
 # Each argument names an environment in .matrix: PYTHON-DJANGO, such as 3.14-6.1, or PYTHON-lowest
 # for the lowest versions that pyproject.toml allows. A missing Python is a failure.
+# The argument 3.14t runs the tests that involve threads on free-threaded Python.
 # The argument sqlite-3.24 tests the store on that SQLite instead, using micromamba and gcc.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-(($#)) || set -- 3.11-lowest 3.11-5.2 3.{12,13,14}-{5.2,6.0,6.1} sqlite-3.24
+(($#)) || set -- 3.11-lowest 3.11-5.2 3.{12,13,14}-{5.2,6.0,6.1} 3.14t sqlite-3.24
 
 if command -v pyenv >/dev/null; then # have it offer all that it has, not only the one in use
     PYENV_VERSION=$(pyenv versions --bare | paste -sd: -)
@@ -42,6 +43,10 @@ lowest_long_tests=(
     tests/released/test_surface.py
     tests/store/s3/test_{s3,boto3,errors,https}.py
 )
+free_threaded_tests=(
+    tests/{concurrency,events,store,worker}
+    tests/{test_free_threading,client/draining/test_loop}.py
+)
 
 uv() { .venv/bin/uv --quiet "$@"; }
 
@@ -61,7 +66,7 @@ install() {
 
     # uv keeps the pins that it finds in its output file, as far as the wanted versions allow.
     cp constraints.txt "$folder/pins.txt"
-    uv pip compile --python "$folder" pyproject.toml --all-extras --group test --group long \
+    uv pip compile --python "$folder" pyproject.toml --all-extras --group test --group gil --group long \
         ${without[@]+"${without[@]}"} --constraint "$folder/wanted.txt" --output-file "$folder/pins.txt"
     uv pip install --python "$folder" --exact --requirement "$folder/pins.txt" --editable .
 }
@@ -69,6 +74,14 @@ install() {
 run() {
     ".matrix/$1/bin/python" -m pytest -m "$2" "${@:3}" --quiet \
         --numprocesses logical --maxprocesses 4 --dist worksteal
+}
+
+# Several packages of the other groups have no free-threaded wheels.
+test_free_threaded() {
+    local folder=.matrix/$1
+    "python$1" -m venv --without-pip "$folder" &&
+        uv pip install --python "$folder" --constraint constraints.txt --group test --editable . &&
+        run "$1" 'not long or free_threaded' "${free_threaded_tests[@]}"
 }
 
 test_old_sqlite() (
@@ -90,6 +103,10 @@ for name; do
     echo "--- $name"
     if [[ $name == sqlite-* ]]; then
         test_old_sqlite "$name" || failed+=("$name")
+        continue
+    fi
+    if [[ $name == *t && $name != *-* ]]; then
+        test_free_threaded "$name" || failed+=("$name")
         continue
     fi
     python=${name%%-*} versions=${name#*-} quick=("${quick_tests[@]}") long=("${long_tests[@]}")
