@@ -30,7 +30,7 @@ class Background:
     """The thread of one `Worker.start`, given the worker's `run` and `stop`."""
 
     def __init__(self, run: Callable[[], object], stop: Callable[..., None]) -> None:
-        # This thread outlives its starter's `catch_warnings` block, so it mustn't keep even that.
+        # `new_thread` would pass on the starter's `catch_warnings` block, which this one outlives.
         self.thread = Context().run(new_thread, self._work, name="worker")
         self.is_program_ending = False
         self._run = run

@@ -57,10 +57,14 @@ def test_delayed_dependent_starts_on_time(fleet):
     assert fleet.queue.get(dependent).status is TaskStatus.COMPLETED
 
 
-def test_new_worker_reads_no_blocked_batch_without_a_reboot(fleet):
+@pytest.mark.parametrize("has_rebooted", [False, True], ids=["no reboot", "an old reboot"])
+def test_new_worker_reads_no_blocked_batch_without_a_recent_reboot(fleet, has_rebooted):
     fleet.run(1)
-    dependency = fleet.submit(1, delay=3600)
+    dependency = fleet.submit(1, delay=86400)
     dependent = fleet.queue.get(fleet.submit(1, depends_on=dependency))
+    if has_rebooted:
+        fleet.bucket.cut_power()
+        fleet.run(3600)
     keys = []
     fleet.bucket.fault = lambda request: keys.append(request.params["Key"])
 
