@@ -60,8 +60,11 @@ class _Lender:
             raise TimeoutError("all connections of this process are busy")
 
     def _leave_line(self, turn: threading.Lock) -> None:
-        if turn in self._line:
+        # Without the GIL, `in` can miss a turn that moves up, which would keep its place for ever.
+        try:  # noqa: SIM105 -- `suppress` would add three calls to each request
             self._line.remove(turn)
+        except ValueError:  # it has left already
+            pass
         for admitted in self._line[: self._size]:
             if admitted.locked():
                 with suppress(RuntimeError):  # another thread has just released it
