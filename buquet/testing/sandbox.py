@@ -40,6 +40,11 @@ _MODULES_LOADED_BY_TEST_RUNS = (
     "zope.testrunner.runner",
 )
 
+MAX_STACK_READS = 100
+"""How often a thread reads the main thread's stack, if it keeps changing during the read."""
+
+_RESUMABLE_CODE_FLAGS = inspect.CO_GENERATOR | inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
+
 TEST_STORE_VARIABLE = "BUQUET_STORE_OF_TEST"
 
 
@@ -241,7 +246,14 @@ def _main_stack() -> Iterator[FrameType]:
         return _stack(inspect.currentframe() if is_main else None)
     if is_main or hosts.green_library():
         return _stack(hosts.frame_of_first_greenlet())
-    return _stack(sys._current_frames().get(threading.main_thread().ident or 0))  # noqa: SLF001 -- documented
+    frames = []
+    for _ in range(MAX_STACK_READS):
+        innermost = sys._current_frames().get(threading.main_thread().ident or 0)  # noqa: SLF001 -- documented
+        frames = list(_stack(innermost))
+        # A generator that has yielded meanwhile has no caller, which would hide the test runner.
+        if not (frames and frames[-1].f_code.co_flags & _RESUMABLE_CODE_FLAGS):
+            break
+    return iter(frames)
 
 
 def _has_test_runner_started() -> bool:

@@ -356,3 +356,30 @@ def test_worker_processes_refuse_another_store_than_that_of_the_test(
     assert "\nOK\n" in output, output
     assert output.count("The test uses") == 3, output
     assert not (tmp_path / "real.db").exists()
+
+
+BUSY_MAIN_THREAD = """
+import unittest
+from concurrent.futures import ThreadPoolExecutor
+
+from buquet.testing.sandbox import is_test_run
+
+
+def count_misses():
+    return sum(not is_test_run() for _ in range(500))
+
+
+class Test(unittest.TestCase):
+    def test(self):
+        misses = ThreadPoolExecutor().submit(count_misses)
+        while not misses.done():
+            sum(number for number in range(100))
+        assert misses.result() == 0
+"""
+
+
+def test_threads_recognize_a_test_run_while_the_main_thread_runs_generators(tmp_path: Path) -> None:
+    output = python(tmp_path, "-m", "unittest", cases=BUSY_MAIN_THREAD)
+
+    assert "Ran 1 test" in output, output
+    assert "\nOK\n" in output, output
