@@ -145,13 +145,14 @@ class WorkerRecords:
         Each record is read only once, since a worker's types and lease duration never change.
         The listing gives the time of its last heartbeat.
         """
+        cached = self._cache.copy()  # other threads replace it, and remove dead workers
         known = {}
         live = []
         for listed in walk(self._store, keys.WORKERS):
             name = listed.key.removeprefix(keys.WORKERS).removesuffix(".json")
             silence = now - listed.modified
             if name != but and silence < GONE_IF_SILENT_FOR:
-                record = self._cache[name] if name in self._cache else self.read(name)
+                record = cached[name] if name in cached else self.read(name)
                 known[name] = record
                 if record and not record.is_lapsed_at(min(record.heartbeat_at, now) + silence):
                     live.append(_as_renewed_at(record, listed.modified))

@@ -26,6 +26,8 @@ from buquet import (
     TaskStatus,
     Worker,
 )
+from buquet.concurrency.threads import call_in_thread
+from buquet.store import MemoryStore
 from buquet.testing.clock import START
 from tests.support.helpers import World
 
@@ -436,3 +438,20 @@ def test_bind_reaches_the_includer_after_a_worker_has_bound_the_included_registr
     mail.bind(queue)
 
     assert top.queue is queue
+
+
+def test_named_queues_are_looked_up_while_another_thread_declares_tasks() -> None:
+    queue = Queue(MemoryStore())
+    tasks = Registry()
+    tasks.bind(queue)
+
+    def declare_tasks() -> None:
+        for number in range(400):
+            tasks.task(f"task-{number}")(lambda: None)
+
+    declaring = call_in_thread(declare_tasks, name="test")
+    while not declaring.done():
+        queue.inspector.queue_by_type(())
+    declaring.result()
+
+    assert len(queue.inspector.queue_by_type(())) == 400

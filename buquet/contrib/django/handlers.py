@@ -290,7 +290,7 @@ def cancel_coroutines_on_shutdown(worker: Worker) -> None:
 
     @worker.on_shutdown
     def cancel_coroutines() -> None:
-        for cancel in tuple(running):
+        for cancel in running.copy():  # other threads remove theirs meanwhile
             with suppress(RuntimeError):  # it has just ended
                 cancel()
 

@@ -85,7 +85,7 @@ class _TestAwareHookList(list[Any]):
             ends_with_test = sandbox.after_test(partial(self._discard, hook))
             if ends_with_test or _settings_override_count:
                 return
-        for alias in tuple(self._aliases):
+        for alias in self._aliases.copy():
             _non_test_hooks_by_backend[alias][self._kind].append(hook)
 
     def _discard(self, hook: Hook) -> None:
