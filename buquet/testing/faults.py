@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Iterable
 from datetime import datetime
 from typing import TypeVar
@@ -65,6 +66,7 @@ class FaultyStore(Store):
         self.calls: list[Call] = []
         self.is_dead = False
         self._faults: dict[int, Fault] = {}
+        self._lock = threading.RLock()
 
     def die_before(self, n: int) -> None:
         """Simulate a crash at store call number `n`, before that call takes effect."""
@@ -137,8 +139,9 @@ class FaultyStore(Store):
         self._crash_if_dead()
         if key == DOORBELL:
             return act()
-        self.calls.append(Call(op, key))
-        fault = self._faults.pop(len(self.calls), None)
+        with self._lock:  # or two threads could get the same number, and skip a fault
+            self.calls.append(Call(op, key))
+            fault = self._faults.pop(len(self.calls), None)
         if fault is None:
             return act()
         if fault.takes_effect:

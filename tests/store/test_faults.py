@@ -4,7 +4,7 @@ import pytest
 
 from buquet.errors import StoreUnclear
 from buquet.store import Change, MemoryStore
-from buquet.testing.conformance import StoreConformance
+from buquet.testing.conformance import StoreConformance, at_once
 from buquet.testing.faults import Call, Crash, FaultyStore
 
 
@@ -86,3 +86,15 @@ def test_a_call_may_fail_before_or_after_it_takes_effect(store: FaultyStore, is_
 
 def test_handlers_of_errors_do_not_catch_a_crash() -> None:
     assert not issubclass(Crash, Exception)
+
+
+def test_no_fault_is_skipped_when_threads_call_at_the_same_time(store: FaultyStore) -> None:
+    for number in range(1, 4001):
+        store.fail_before(number, StoreUnclear("It broke off."))
+
+    def expect_faults(_: int) -> None:
+        for _ in range(1000):
+            with pytest.raises(StoreUnclear):
+                store.get("key")
+
+    at_once(expect_faults, threads=4)
