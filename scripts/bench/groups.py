@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator
 
 from scripts.bench import (
     commit,
+    cores,
     django,
     fleet,
     isolation,
@@ -39,6 +40,7 @@ GROUPS: dict[str, Measure] = {
     "scale": scale.measure,
     "process": process.measure,
     "isolation": isolation.measure,
+    "cores": cores.measure,
     "workflows": workflows.measure,
     "mechanisms": mechanisms.measure,
 }

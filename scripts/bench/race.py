@@ -99,17 +99,27 @@ def install(*packages: str) -> tuple[Path, str]:
 
     What is installed is kept; `make clean` removes it.
     """
-    name = packages[0]
-    environment = HOME / "-".join(packages)
+    python = environment_with(packages, "-".join(packages), sys.executable)
+    return python, installed_version(python, packages[0])
+
+
+def environment_with(packages: Sequence[str], name: str, interpreter: str) -> Path:
+    """Return the Python of a named environment. If that is missing, `interpreter` creates it."""
+    environment = HOME / name
     python = environment / "bin" / "python"
     ready = environment / "ready"
     if not ready.exists():
         print(f"installing {' '.join(packages)} in {environment}", file=sys.stderr)
-        _run(sys.executable, "-m", "venv", "--clear", str(environment))
+        _run(interpreter, "-m", "venv", "--clear", str(environment))
         _run(str(python), "-m", "pip", "install", "--quiet", *packages)
         ready.touch()
-    ask = f"from importlib.metadata import version; print(version({name!r}))"
-    return python, _run(str(python), "-c", ask).strip()
+    return python
+
+
+def installed_version(python: Path, package: str) -> str:
+    """Return the version of a package in another environment."""
+    ask = f"from importlib.metadata import version; print(version({package!r}))"
+    return _run(str(python), "-c", ask).strip()
 
 
 def _run(*command: str) -> str:
