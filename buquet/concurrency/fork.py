@@ -62,7 +62,8 @@ class ForkHooks:
     def before(self) -> None:
         """Call `before_fork` on all watched objects, and keep other threads from forking."""
         self._gate.acquire()
-        holds, self._holds = tuple(self._holds), set()
+        holds = self._holds.copy()  # other threads remove their holds without the gate
+        self._holds = set()
         for hold in holds:
             hold.acquire(timeout=MAX_HOLD_SECONDS / len(holds))
         self._forking.extend(self._forkables)

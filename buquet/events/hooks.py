@@ -236,11 +236,11 @@ class HookRunner(Forkable):
             self.pending_by_loop.setdefault(loop, deque()).extend(calls)
         else:
             self.pending.extend(calls)
-        for worker in tuple(self.workers.values()):
+        for worker in self.workers.copy().values():
             worker.wake_pool()
 
     def _has_worker_for(self, loop: SubmitScope | None) -> bool:
-        return any(worker.loop in (None, loop) for worker in tuple(self.workers.values()))
+        return any(worker.loop in (None, loop) for worker in self.workers.copy().values())
 
     def call_outside_pool(self, calls: Sequence[Call], author: str) -> None:
         """Queue calls for a worker's hook threads, if any has some: preferably for `author`'s."""
@@ -304,7 +304,7 @@ class HookRunner(Forkable):
 
     def take_each_pending(self) -> Iterator[Call]:
         """Remove and yield the calls that this thread may make, one at a time."""
-        for loop, calls in tuple(self.pending_by_loop.items()):
+        for loop, calls in self.pending_by_loop.copy().items():
             if not loop.is_open:
                 self.pending_by_loop.pop(loop, None)
             if not loop.is_open or loop is submit_scope.get():

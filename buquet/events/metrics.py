@@ -266,9 +266,9 @@ def _count_sweep(result: _SweepResult) -> None:
 
 def _set_gauge(gauge: Gauge, found: Mapping[str, float]) -> None:
     """Set a gauge to the values in `found`, by label. Labels of earlier calls fall back to 0."""
-    labels = _seen_labels_by_gauge.setdefault(gauge, set())
-    labels.update(found)
     with _fork_guard.lock, suppress(OSError):  # PROMETHEUS_MULTIPROC_DIR is gone; commits log that
+        labels = _seen_labels_by_gauge.setdefault(gauge, set())
+        labels.update(found)
         for label in tuple(labels):
             gauge.labels(label).set(found.get(label, 0))
 

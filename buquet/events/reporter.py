@@ -62,7 +62,7 @@ class Reporter:
 
     def has_expiry_hooks(self, task_type: str) -> bool:
         """Return whether this process calls a hook when a task of this type expires."""
-        handlers = [hooks.handlers.get(task_type) for hooks in tuple(self.running.values())]
+        handlers = [hooks.handlers.get(task_type) for hooks in self.running.copy().values()]
         handlers.append(
             self._handlers.get(task_type) or self._handlers.get(without_queue(task_type))
         )
@@ -71,7 +71,7 @@ class Reporter:
     def has_any_expiry_hooks(self) -> bool:
         """Return whether this process calls a hook when tasks of at least one type expire."""
         task_types = set(self._handlers)
-        for hooks in tuple(self.running.values()):
+        for hooks in self.running.copy().values():
             task_types.update(hooks.handlers)
         return bool(self._hooks.expired) or any(map(self.has_expiry_hooks, task_types))
 
@@ -108,7 +108,7 @@ class Reporter:
         own = self._registry_hooks(task, author)
         calls = self._log_end(task, revision, error)
         has_run = task.attempt + task.reschedule_count > 0
-        for prefix, hook in tuple(self.finished.items()):
+        for prefix, hook in self.finished.copy().items():
             if has_run and task.task_type.startswith(prefix):
                 exception = error.exception if error and error.is_failure else None
                 calls += calls_of([hook], task, exception)
@@ -134,7 +134,7 @@ class Reporter:
         It prefers a worker with the task's handler, then the author of the commit, then a running
         worker, and then the newest.
         """
-        running = [each.worker for each in tuple(self.running.values())]
+        running = [each.worker for each in self.running.copy().values()]
 
         def rank(hooks: TaskHooks) -> tuple[bool, ...]:
             has_handler = task.task_type in hooks.handlers

@@ -245,7 +245,7 @@ class Worker(HookDecorators):
                 ours += new
                 getattr(self._adopted_hooks, event).extend(new)
         for registry in self._registries:
-            for handler in tuple(registry.handlers.values()):
+            for handler in registry.handlers.copy().values():
                 if handler not in self._adopted:
                     self._registry.add(self.queue.intake.on_site(handler))
                     self._adopted.add(handler)
