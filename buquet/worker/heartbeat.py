@@ -5,13 +5,14 @@ from __future__ import annotations
 import logging
 import math
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from datetime import datetime
 from typing import Any, Protocol
 
 from attrs import Factory, define, evolve, field
 
 from buquet.clock import EPOCH, Event
+from buquet.concurrency.shield import InterruptibleLock
 from buquet.concurrency.threads import taking_turns
 from buquet.core.keys import minute_of
 from buquet.core.model import Revision, TaskStatus
@@ -99,6 +100,8 @@ class Heartbeat:
     _ended_by_minute_and_status: Counter[tuple[int, TaskStatus]] = field(
         factory=Counter, init=False
     )
+    _counting_lock: InterruptibleLock = field(factory=InterruptibleLock, init=False)
+    """Without this lock, threads that count at the same time would lose some of their counts."""
     _control_fresh_until: float = field(default=-math.inf, init=False)
     _own_pause_changes_read: int = field(default=0, init=False)
     _etag: str | None = field(default=None, init=False)
@@ -114,11 +117,18 @@ class Heartbeat:
         default=Factory(lambda self: self._ledger.store.clock.event(), takes_self=True), init=False
     )
 
+    def count(self, events: Iterable[str]) -> None:
+        """Add events to `counters`. Any thread may call this."""
+        with self._counting_lock:
+            for event in events:
+                self.counters[event] += 1
+
     def count_end(self, revision: Revision) -> None:
         """Count a revision of a task, if it completes, fails or expires the task."""
         if revision.status in _COUNTED_STATUSES:
-            # Unlike +=, this misses none if another thread counts at the same time.
-            self._ended_by_minute_and_status.update(((minute_of(revision.at), revision.status),))
+            minute = minute_of(revision.at)
+            with self._counting_lock:
+                self._ended_by_minute_and_status[minute, revision.status] += 1
 
     def _ended_per_minute(self, now: datetime) -> tuple[Ended, ...]:
         """Return how many tasks ended in the last hour, by minute, and forget older ones."""

@@ -152,8 +152,8 @@ class Registration(Forkable):
                 self.postponed.pop(task.id, None)
             elif self._keeps_postponed and is_postponed and is_own:
                 self.postponed[task.id] = task.available_at
-        # Unlike +=, this misses none if another thread counts at the same time.
-        self._heartbeat.counters.update(own_events)
+        if own_events:
+            self._heartbeat.count(own_events)
 
     def _counts_for(self, author: str) -> bool:
         """Return whether this worker counts the tasks that another author has ended.

@@ -312,7 +312,7 @@ class Pool:
         attempt.claim.is_lost = True
 
         def serve() -> None:
-            self._heartbeat.counters["lost_threads"] += 1
+            self._heartbeat.count(["lost_threads"])
             self._finish(self._runner.timed_out(attempt.claim, stuck))
             stuck.__traceback__ = None  # or this thread would keep the handler's variables alive
             self.do_jobs_until_closed()
@@ -331,7 +331,7 @@ class Pool:
         self._stuck_hooks = [each for each in (*self._stuck_hooks, hook) if not each.is_over]
 
         def serve() -> None:
-            self._heartbeat.counters["lost_threads"] += 1
+            self._heartbeat.count(["lost_threads"])
             hook.resume()
 
         self._threads.replace_lost_thread(hook.group, serve)
