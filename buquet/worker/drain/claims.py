@@ -22,6 +22,7 @@ from buquet.worker.claim.write import refused_outcome, warn_of_unwritten_results
 from buquet.worker.handlers import HandlerRegistry
 from buquet.worker.jobs import Claim, Lease, Outcome, stopped
 from buquet.worker.messages import MayStartVerdict, SchedulerStatus, WaitReason
+from buquet.worker.scheduler.limits.usage import LocalLimit
 from buquet.worker.timer import Backoff
 
 
@@ -70,9 +71,17 @@ class DrainClaims:
             yield MayStartVerdict(WaitReason.LOCAL_LIMIT, self._ledger.now().timestamp() + opens_in)
             return
         verdict = MayStartVerdict(WaitReason.NOT_CLAIMING)
+
+        def give_back_room(local: LocalLimit) -> None:
+            with self._registry.usage_lock:  # or a lost update would change the limit for good
+                if verdict.reason:
+                    local.take(-1, now)
+                else:
+                    local.end()
+
         with ExitStack() as stack:
             if local:
-                stack.callback(lambda: local.take(-1, now) if verdict.reason else local.end())
+                stack.callback(give_back_room, local)
             verdict = self._take_shared(limit) if limit else MayStartVerdict()
             if limit and limit.limit.concurrency and not verdict.reason:
                 stack.callback(self._give_back_slot, limit.key)
