@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+import sysconfig
 
 import pytest
 
@@ -27,8 +28,13 @@ if not is_child:
 print([new is old for new, old in zip(own, inherited)], connections() == own)
 """
 
+CALLED_HOOKS = ["no hooks"]
+# Free-threaded Python aborts if the child's hooks are called without those before the fork.
+if not sysconfig.get_config_var("Py_GIL_DISABLED"):
+    CALLED_HOOKS.append("the child's hooks")
 
-@pytest.mark.parametrize("called", ["no hooks", "the child's hooks"])
+
+@pytest.mark.parametrize("called", CALLED_HOOKS)
 def test_the_child_makes_its_own_connections_once_and_the_parent_keeps_its(tmp_path, called):
     command = [sys.executable, "-c", PROGRAM, tmp_path / "q.db", called]
     printed = subprocess.check_output(command, text=True)
