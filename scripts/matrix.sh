@@ -45,7 +45,8 @@ lowest_long_tests=(
 )
 free_threaded_tests=(
     tests/{concurrency,events,store,worker}
-    tests/{test_free_threading,client/draining/test_loop}.py
+    tests/{test_free_threading,client/draining/test_loop,client/test_registry}.py
+    tests/{contrib/test_sandbox,ledger/test_worker_records}.py
 )
 
 uv() { .venv/bin/uv --quiet "$@"; }

@@ -378,6 +378,7 @@ class Test(unittest.TestCase):
 """
 
 
+@pytest.mark.free_threaded
 def test_threads_recognize_a_test_run_while_the_main_thread_runs_generators(tmp_path: Path) -> None:
     output = python(tmp_path, "-m", "unittest", cases=BUSY_MAIN_THREAD)
 

@@ -11,6 +11,7 @@ from buquet.testing.conformance import at_once
 
 
 @pytest.mark.long
+@pytest.mark.free_threaded
 def test_workers_of_one_queue_list_their_peers_at_the_same_time():
     queue = Queue(MemoryStore())
     workers = queue.ledger.workers

@@ -17,6 +17,7 @@ from tests.support.metrics import Meter, sample
 
 pytestmark = [
     pytest.mark.long,
+    pytest.mark.free_threaded,
     pytest.mark.parametrize("store", ["memory", "sqlite"], indirect=True),
 ]
 

@@ -7,6 +7,7 @@ from buquet.testing.conformance import at_once
 
 
 @pytest.mark.long
+@pytest.mark.free_threaded
 def test_concurrent_requests_all_give_up_their_place_in_the_line(monkeypatch):
     lender = _Lender({}, size=8)
     monkeypatch.setattr(lender, "_use_connection", lambda *_: None)
