@@ -105,7 +105,9 @@ def test_submit_in_djangos_atomic_shares_no_write_with_one_outside(
     store: Gated, queue: Queue
 ) -> None:
     def submit_in_transaction() -> Task:
-        with closing(connection), transaction.atomic():
+        connection.ensure_connection()
+        # Django itself never closes an in-memory database.
+        with closing(connection.connection), transaction.atomic():
             return queue.submit("ok")
 
     with ThreadPoolExecutor() as pool:
