@@ -22,7 +22,6 @@ from buquet.worker.claim.write import refused_outcome, warn_of_unwritten_results
 from buquet.worker.handlers import HandlerRegistry
 from buquet.worker.jobs import Claim, Lease, Outcome, stopped
 from buquet.worker.messages import MayStartVerdict, SchedulerStatus, WaitReason
-from buquet.worker.scheduler.limits.usage import LocalLimit
 from buquet.worker.timer import Backoff
 
 
@@ -72,7 +71,9 @@ class DrainClaims:
             return
         verdict = MayStartVerdict(WaitReason.NOT_CLAIMING)
 
-        def give_back_room(local: LocalLimit) -> None:
+        def give_back_room() -> None:
+            if not local:
+                return
             with self._registry.usage_lock:  # or a lost update would change the limit for good
                 if verdict.reason:
                     local.take(-1, now)
@@ -80,8 +81,7 @@ class DrainClaims:
                     local.end()
 
         with ExitStack() as stack:
-            if local:
-                stack.callback(give_back_room, local)
+            stack.callback(give_back_room)
             verdict = self._take_shared(limit) if limit else MayStartVerdict()
             if limit and limit.limit.concurrency and not verdict.reason:
                 stack.callback(self._give_back_slot, limit.key)
