@@ -371,5 +371,8 @@ def test_abandoned_stream_leaks_no_thread(world: World) -> None:
 
     assert first.input == 0
     new_threads = set(threading.enumerate()) - earlier_threads
-    assert not [each for each in new_threads if "buquet-submit" in each.name]
     assert world.missing_entries() == set()
+    for thread in new_threads:
+        if "buquet-submit" in thread.name:
+            thread.join(30)  # it has delivered its last result, but may not have exited yet
+            assert not thread.is_alive()
