@@ -164,7 +164,12 @@ def test_a_limit_is_kept_also_when_claims_are_lost(world: World) -> None:
     assert max(running) == 1
 
 
-def test_results_of_short_tasks_that_run_side_by_side_share_a_write() -> None:
+def test_results_of_short_tasks_that_run_side_by_side_share_a_write(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    # On a busy machine, the threads may finish further apart than a result waits, or seem slow.
+    for name in ("RESULT_DELAY", "MAX_RESULT_WRITE_DELAY", "PREFETCHED_WORK"):
+        monkeypatch.setattr(f"buquet.worker.claim.claimed_batch.{name}_SECONDS", 10.0)
     store = FaultyStore(MemoryStore())
     queue = Queue(store)
     queue.submit_many([("ok", number) for number in range(8)])

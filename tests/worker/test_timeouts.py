@@ -236,11 +236,12 @@ def test_stuck_threads_are_replaced_once_the_system_has_threads_again(
         worker.stop()
         thread.join(30)
         assert not thread.is_alive()  # it does not wait for threads that never came to be
+        assert worker._run is not None
+        lost = worker._run.threads.lost  # the count falls as soon as the stuck threads end
         over.set()
 
     assert {task.status for task in found} == {TaskStatus.FAILED}
-    assert worker._run is not None
-    assert worker._run.threads.lost == worker._run.heartbeat.counters["lost_threads"] == 2
+    assert lost == worker._run.heartbeat.counters["lost_threads"] == 2
     assert worker._run.registration.report().done.keys() == {
         "claimed",
         "failed",
