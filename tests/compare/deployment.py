@@ -8,12 +8,14 @@ from functools import partial
 from buquet import Limit, Queue, StoreError, Sweeper, Worker
 from buquet.testing import Crash
 from tests.compare.backlogs import QuickBacklog
+from tests.compare.leaks import LeakingTasks
 from tests.compare.outcomes import NEVER, Outcomes
 from tests.compare.plans import (
     AIMED_INCIDENTS,
     CULPRIT_COUNTS,
     DATABASES,
     LASTING_SLOWDOWN,
+    LEAK,
     POWER_CUT,
 )
 from tests.compare.power_cut import ChainsInPowerCut
@@ -79,6 +81,7 @@ class Deployment:
             fleet, plan, self._outcomes, kill=self._kill, deploy=self._stop_and_restart
         )
         self._chains = ChainsInPowerCut(fleet, plan, self._outcomes, cut_power=self._cut_power)
+        self._leaks = LeakingTasks(fleet, plan, self._outcomes)
         fleet.handler = self._outcomes.handle
         Worker(fleet.queue).task("urgent", **FEATURES[plan.feature])(fleet.handler)
         if plan.store in STORES_WITH_CAPACITY:
@@ -96,7 +99,7 @@ class Deployment:
         self._start()
         for number, incident in enumerate(self.plan.incidents):
             delay = PHASE_SECONDS["before"] + number * SECOND_INCIDENT_DELAY
-            is_aimed = incident in (*AIMED_INCIDENTS, POWER_CUT)
+            is_aimed = incident in (*AIMED_INCIDENTS, POWER_CUT, LEAK)
             begin = self._begin_aimed_incident if is_aimed else self._begin_incident
             self._after(delay, begin, incident)
         durations = dict(PHASE_SECONDS)
@@ -126,6 +129,7 @@ class Deployment:
             "skipped hooks": outcomes.count_skipped_hooks(),
             **self._quick_backlog.figures(),
             **self._chains.figures(),
+            **self._leaks.figures(),
             "catch-up time": round(self._finish_catch_up()),
         }
         for incident in NOISY_FIGURES.keys() & self.plan.incidents:
@@ -198,9 +202,14 @@ class Deployment:
         self._backlogs.append([task.id for task in tasks])
 
     def _start_worker(self, number):
+        has_leak = LEAK in self.plan.incidents
         process, worker = self.fleet.add_worker(
-            threads=self.plan.threads[number], types=("plain", "background")
+            *[self._leaks.registry] if has_leak else [],
+            threads=self.plan.threads[number],
+            types=("plain", "background"),
         )
+        if has_leak:
+            self._leaks.limit(worker, restart=partial(self._restart_soon, number))
         process.machine = self._machine
         worker.task("urgent", **FEATURES[self.plan.feature])(self.fleet.handler)
         worker.task("culprit")(lambda seconds: self._crash(number, process, seconds))
@@ -333,6 +342,8 @@ class Deployment:
             self.fleet.queue.submit("suspect", LONG_SUSPECT_SECONDS)
         elif incident == POWER_CUT:
             self._chains.begin()
+        elif incident == LEAK:
+            self._leaks.begin()
         else:
             self._quick_backlog.begin(incident)
 

@@ -45,6 +45,11 @@ POWER_CUT = "power cut"
 POWER_CUT_SEED_INTERVAL = 31
 """A default run has at least two such seeds, and at most one of them has another aimed incident."""
 
+LEAK = "leaking tasks"
+"""An aimed incident in which workers are replaced again and again, and tasks take UUIDs."""
+
+LEAK_SEED_INTERVAL = 29
+
 DATABASES = ("postgres", "postgres-far")
 STORES = ("aws", "aws-slow", "sqlite", "queueing", "throttling", *DATABASES)
 
@@ -119,6 +124,8 @@ def draw(seed, store=None):
         return _draw_aimed(seed, store)
     if seed % POWER_CUT_SEED_INTERVAL == 0:
         return _draw_power_cut(seed, store)
+    if seed % LEAK_SEED_INTERVAL == 0:
+        return _draw_leak(seed, store)
     plan = _draw_deployment(seed)
     ways = ["directly"] * 4 + ["on commit", "outbox"]
     plan = plan._replace(submits=random.Random(f"submits {seed}").choice(ways))
@@ -166,6 +173,18 @@ def _draw_power_cut(seed, store):
         rate=0.5,
         ttl=choice([60, 90, 120]),
         extra_seconds=120,  # so that the run outlasts a wait for the three-minute check
+        seed=seed,
+    )
+
+
+def _draw_leak(seed, store):
+    choice = random.Random(f"leak {seed}").choice
+    return Plan(
+        incidents=(LEAK,),
+        store=store or choice(["aws", "sqlite", *DATABASES]),
+        threads=choice([(8,), (8, 8)]),
+        rate=0.5,
+        ttl=choice([10, 30]),
         seed=seed,
     )
 

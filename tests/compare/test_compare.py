@@ -10,7 +10,7 @@ from tests.compare.__main__ import DEFAULT_SEED_COUNT, main, report
 from tests.compare.backlogs import TASKS_IN_DEPLOY
 from tests.compare.comparison import find_lasting_trouble, runner_for, worse_figures
 from tests.compare.outcomes import Outcomes
-from tests.compare.plans import AIMED_INCIDENTS, DATABASES, INCIDENTS, POWER_CUT, Plan, draw
+from tests.compare.plans import AIMED_INCIDENTS, DATABASES, INCIDENTS, LEAK, POWER_CUT, Plan, draw
 from tests.fleet.fleet import new_fleet
 from tests.released import RELEASES
 from tests.released.code import ROOT, released_package
@@ -87,7 +87,7 @@ def test_every_default_run_has_each_incident_and_each_aimed_one_on_both_kinds_of
         on_database = {plan.incidents[0] for plan in plans if plan.store in DATABASES}
         elsewhere = {plan.incidents[0] for plan in plans if plan.store not in DATABASES}
 
-        assert on_database | elsewhere == {*INCIDENTS, *AIMED_INCIDENTS, POWER_CUT}
+        assert on_database | elsewhere == {*INCIDENTS, *AIMED_INCIDENTS, POWER_CUT, LEAK}
         assert on_database & elsewhere >= set(AIMED_INCIDENTS)
 
 
@@ -134,6 +134,21 @@ def test_power_cut_shows_dependents_that_are_blocked_again(around_large_groups, 
     )
 
     assert [finding.partition(" (")[0] for finding in findings] == names
+
+
+def test_leak_shows_a_worker_that_never_stops_for_its_memory(runners, tmp_path):
+    patch = (
+        "from buquet.worker.memory import MemoryLimit\n"
+        "MemoryLimit.describe_excess = lambda self: ''\n"
+    )
+    plan = Plan(incidents=(LEAK,), store="sqlite", rate=0.5)
+    with runner_for(copy_package(tmp_path, patch)) as run_broken:
+        broken = run_broken(plan, 0)
+    old, new = (run(plan, 0) for run in runners)
+    figures = [("whole run", "peak memory")]
+
+    assert worse_figures(figures, lambda _: old, lambda _: broken)
+    assert not worse_figures(figures, lambda _: old, lambda _: new)
 
 
 @pytest.mark.heavy
