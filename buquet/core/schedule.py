@@ -35,7 +35,7 @@ MAX_PLAN_AHEAD = timedelta(days=7)
 """If a schedule's tasks were created further ahead than this, a clock was wrong. Even a worker that
 sweeps only once a day creates them just three days ahead."""
 
-_SCHEDULE_NAME = re.compile(r"[A-Za-z0-9._:-]{1,128}")
+_SCHEDULE_NAME = re.compile(r"(?! )[A-Za-z0-9._: -]{1,128}(?<! )")
 
 
 class CatchUp(StrEnum):
@@ -69,7 +69,7 @@ def _check_name(_: object, __: Attribute[str], value: Any) -> None:
     if not is_schedule_name(value):
         raise InvalidOptions(
             f"{value!r} is not a valid schedule name. Use 1 to 128 letters, digits, '.', '_', ':' "
-            "or '-'."
+            "or '-'. Spaces are allowed too, but not at either end."
         )
 
 

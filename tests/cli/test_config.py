@@ -198,7 +198,7 @@ def test_all_schedule_errors_are_reported_together(command: Cli, configured: Pat
         "d = 3\n"
         'e = {type = "t", cron = "@daily", input = {at = 2026-01-01}}\n'
         'f = {type = "t", cron = "@daily", url = "x"}\n'
-        '"g h" = {type = "t", cron = "@daily"}\n'
+        '"g/h" = {type = "t", cron = "@daily"}\n'
         'i = {type = "t"}\n'
     )
 
@@ -207,7 +207,7 @@ def test_all_schedule_errors_are_reported_together(command: Cli, configured: Pat
     lines = [line.partition("buquet.toml: schedules.")[2] for line in result.stderr.splitlines()]
     assert result.exit_code == 2
     assert [line.partition(":")[0] for line in lines] == [
-        *("a", "b.every", "b.corn", "c", "d", "e", "f.url", "g h", "i")
+        *("a", "b.every", "b.corn", "c", "d", "e", "f.url", "g/h", "i")
     ]
 
 
