@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from datetime import datetime, timedelta
@@ -47,6 +48,20 @@ def _require_nonempty_names(text: str) -> str:
 def parse_seconds(text: str) -> float:
     """Parse a duration into seconds."""
     return parse_duration_option(text).total_seconds()
+
+
+def parse_size(text: str) -> int:
+    """Parse a size into bytes. It must have a unit, since other tools disagree on the default.
+
+    >>> parse_size("512MB"), parse_size("1.5 GiB")
+    (512000000, 1610612736)
+    """
+    if found := re.fullmatch(r"(\d{1,12}(?:\.\d{1,12})?) ?([kmgt])(i?)b?", text.strip().lower()):
+        number, prefix, is_binary = found.groups()
+        unit: int = (1024 if is_binary else 1000) ** ("kmgt".index(prefix) + 1)
+        if size := round(float(number) * unit):
+            return size
+    raise typer.BadParameter(f"{text[:40]!r} is not a size above zero, such as 512MB or 1GiB")
 
 
 def integer_parser(low: int, high: int) -> Callable[[str | int], int]:

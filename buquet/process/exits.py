@@ -40,7 +40,7 @@ BURST_LEFT_TASKS = 7
 """The exit code of `worker --burst` if tasks remain that are due later."""
 RESTART_REQUESTED = 79
 """The exit code by which a worker process asks its supervisor to replace it at once, after a source
-change or `--max-tasks`."""
+change, `--max-tasks` or `--max-memory`."""
 
 INTERRUPTED = 130
 """The code that a shell reports after Ctrl-C."""

@@ -35,6 +35,7 @@ class WorkerOverrides(TypedDict, total=False):
     queue_names: tuple[str, ...]
     task_types: tuple[str, ...]
     max_tasks: int
+    max_memory: int
     max_time: timedelta
     health_file: Path
     check: bool

@@ -7,8 +7,9 @@ thread handles them.
 Each process exits on time by itself. The supervisor has its own limit, a little later, and kills
 whatever is still running then.
 
-A process *lingers* if it has reached `--max-tasks`, and waits for long tasks with idle threads. Its
-successor then starts in a twin slot, since each slot has its own files for health and metrics.
+A process *lingers* if it has reached `--max-tasks` or `--max-memory`, and waits for long tasks with
+idle threads. Its successor then starts in a twin slot, since each slot has its own files for health
+and metrics.
 """
 
 from __future__ import annotations
@@ -318,7 +319,8 @@ class Supervisor:
         else:
             logger.warning(
                 "Processes %d and %d both wait for their last tasks, and none takes over until one "
-                "has exited. Raise --max-tasks, or give long tasks a worker of their own.",
+                "has exited. Raise --max-tasks or --max-memory, or give long tasks a worker of "
+                "their own.",
                 *numbers,
             )
 

@@ -22,7 +22,7 @@ class RunReport:
     done: Mapping[str, int] = field(factory=dict)
     """How many tasks were `completed`, `failed`, `retried` and so on, as in `{"completed": 3}`."""
     has_done_enough: bool = field(default=False, repr=False)
-    """Whether the run ended because it had started `max_tasks` tasks. More tasks may be due."""
+    """Whether the run ended because of `max_tasks` or `max_memory`. More tasks may be due."""
     next_due_at: datetime | None = field(default=None, repr=False, eq=False)
     """When to start the next burst, by the store's clock. This is the current time if work may be
     left, or None if no task will become due by itself. It is only set by a burst or a run with

@@ -67,8 +67,8 @@ def _count(most: int) -> Callable[..., None]:
 
 def _warn_of_lingering() -> None:
     logging.getLogger("buquet.worker.run").warning(
-        "This worker has reached max_tasks, and takes no task until its long ones have finished. "
-        "Run it with --processes, so that a new process takes over meanwhile."
+        "This worker has reached max_tasks or max_memory, and takes no task until its long ones "
+        "have finished. Run it with --processes, so that a new process takes over meanwhile."
     )
 
 
@@ -102,6 +102,8 @@ class Settings:
     """The types that the worker runs; None for all that have a handler."""
     max_tasks: int | None = field(default=None, validator=optional(_count(10**9)))
     """How many tasks the worker starts. It stops when they have ended. None for no limit."""
+    max_memory: int | None = None
+    """The resident memory, in bytes, above which the worker stops as it does after `max_tasks`."""
     max_time: timedelta | None = field(
         default=None,
         converter=_as_timedelta,
@@ -121,7 +123,8 @@ class Settings:
     on_ending: Callable[[], None] = lambda: None
     """Called when a run starts to stop, for whatever reason. It must neither block nor raise."""
     on_lingering: Callable[[], None] = _warn_of_lingering
-    """Called once if the last of `max_tasks` take long, and threads are idle."""
+    """Called once if threads are idle while long tasks delay a stop after `max_tasks` or
+    `max_memory`."""
     factory: partial[Any] | None = None
     """Makes the same worker in a child process, for isolated handlers. Its arguments are
     positional, and either module-level variables or picklable."""

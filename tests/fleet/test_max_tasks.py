@@ -1,9 +1,13 @@
-"""A worker that has started `max_tasks` claims no more, and waits for its tasks."""
+"""A worker that has reached `max_tasks` or `max_memory` claims no more, and waits for its tasks."""
 
 import logging
+from collections import Counter
 
 import pytest
 from attrs import evolve
+
+from buquet.worker import memory
+from buquet.worker.memory import MEGABYTE
 
 GRACE = 30
 
@@ -145,3 +149,53 @@ def test_a_worker_lingers_after_the_default_grace_period_at_most_if_a_thread_is_
     for seconds in (7, 600):
         fleet.run(seconds)
         assert caplog.text.count("--processes") == reports
+
+
+def leak(fleet, monkeypatch, *, initial_mb, per_task_mb):
+    """Make the process's memory grow with each task that has ended."""
+    logging.disable(logging.NOTSET)
+    monkeypatch.setattr(
+        memory, "resident_bytes", lambda: (initial_mb + fleet.ended * per_task_mb) * MEGABYTE
+    )
+
+
+def test_max_memory_waits_for_running_tasks_and_releases_the_others(fleet, monkeypatch, caplog):
+    leak(fleet, monkeypatch, initial_mb=100, per_task_mb=40)
+    long = fleet.submit(600)
+    start(fleet, max_tasks=None, max_memory=200 * MEGABYTE, threads=2)
+    fleet.run(10)
+    short = fleet.submit_batch([0.02] * 20)
+
+    fleet.run(600)
+
+    assert has_exited(fleet)
+    assert state(fleet, long) == ("completed", 1)
+    states = Counter(state(fleet, each) for each in short)
+    assert states == {("completed", 1): 3, ("pending", 0): 17}
+    assert caplog.text.count("Reached max_memory") == 1
+    assert "using 220 MB of 200 MB, after starting with 100 MB" in caplog.text
+
+
+def test_worker_that_starts_above_max_memory_runs_tasks_until_it_has_doubled(
+    fleet, monkeypatch, caplog
+):
+    leak(fleet, monkeypatch, initial_mb=100, per_task_mb=10)
+    fleet.submit_batch([0.02] * 20)
+    start(fleet, max_tasks=None, max_memory=50 * MEGABYTE, threads=1)
+
+    fleet.run(60)
+
+    assert has_exited(fleet)
+    assert fleet.ended == 11
+    assert caplog.text.count("Raise the limit") == 1
+
+
+def test_memory_is_not_read_after_each_of_many_quick_tasks(fleet, monkeypatch):
+    reads = []
+    monkeypatch.setattr(memory, "resident_bytes", lambda: reads.append(True) or MEGABYTE)
+    fleet.submit_batch([0] * 100)
+    start(fleet, max_tasks=None, max_memory=2 * MEGABYTE)
+
+    fleet.finish()
+
+    assert 1 < len(reads) < 30

@@ -144,6 +144,37 @@ def test_processes_that_leave_after_some_tasks_are_replaced_until_nothing_is_due
     assert sorted(ran_by.values()) == [1, 2]
 
 
+LEAKING_APP = """
+import os, time
+from buquet import Worker, connect
+
+worker = Worker(connect())
+leaked = []
+
+@worker.task("leak")
+def leak(_):
+    leaked.append(b"x" * 40_000_000)
+    time.sleep(0.05)
+    return os.getpid()
+"""
+
+
+def test_leaking_processes_are_replaced_and_each_task_runs_once(environment, queue, tmp_path):
+    (tmp_path / "leaking.py").write_text(LEAKING_APP)
+    tasks = [queue.submit("leak") for _ in range(50)]
+    arguments = ("leaking:worker", "--processes=2", "--max-memory=300MB", "--burst")
+    environment |= {"PYTHONPATH": str(REPO)}
+    with worker_process(environment, *arguments, folder=tmp_path) as workers:
+        log = end(workers, within=120)
+
+    ended = [queue.get(task.id) for task in tasks]
+    sizes = [int(size) for size in re.findall(r"Reached max_memory \(using (\d+) MB", log)]
+    assert workers.returncode == 0
+    assert {(task.status, task.attempt) for task in ended} == {("completed", 1)}
+    assert len(sizes) == log.count("has pid") - 2 >= 2
+    assert min(sizes) > 300
+
+
 def test_a_successor_runs_tasks_beside_a_lingering_process_and_a_stop_ends_both(environment, queue):
     long = queue.submit("note", WAITING)
     arguments = ("--processes=1", "--max-tasks=1", "--grace=0s", "--lease=60s", "--metrics-port=0")

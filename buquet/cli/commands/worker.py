@@ -79,6 +79,14 @@ class WorkerOptions:
     max_tasks: Annotated[
         int | None, number(1, 10**9, "Exit after about N tasks.  [default: never]")
     ] = None
+    max_memory: Annotated[
+        int | None,
+        option(
+            "SIZE",
+            "Exit once the process uses more memory, such as 512MB.  [default: never]",
+            parser=options.parse_size,
+        ),
+    ] = None
     max_time: Annotated[
         timedelta | None, duration("Stop after this long, plus the grace period.  [default: never]")
     ] = None
@@ -114,6 +122,7 @@ class WorkerOptions:
             "task_types": _nonempty_names(self.types, "--types needs at least one task type"),
             "queue_names": _nonempty_names(self.queue_name, "--queue-name needs at least one name"),
             "max_tasks": self.max_tasks,
+            "max_memory": self.max_memory,
             "max_time": self.max_time,
             "health_file": self.health_file,
             "check": False if self.no_check else None,

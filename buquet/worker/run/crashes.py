@@ -13,6 +13,7 @@ from buquet.errors import BuquetError
 from buquet.ledger.recovery import recover_dead_worker
 from buquet.worker.claim.claimed_batch import ClaimContext
 from buquet.worker.jobs import is_suspect
+from buquet.worker.settings import Settings
 
 logger = logging.getLogger("buquet.worker.run")  # users filter their logs by this name
 
@@ -20,7 +21,7 @@ MAX_RETRY_WAIT_SECONDS = 5.0
 """The longest retry delay that a starting worker waits for. This covers the default retries."""
 
 
-def recover_from_crashes(context: ClaimContext, stop: Event, max_tasks: int | None) -> None:
+def recover_from_crashes(context: ClaimContext, stop: Event, settings: Settings) -> None:
     """Recover the tasks of dead workers, and give other tasks a head start on the suspects."""
     dispatcher = context.dispatcher
     with dispatcher.holding_claims():
@@ -29,8 +30,8 @@ def recover_from_crashes(context: ClaimContext, stop: Event, max_tasks: int | No
         # Without this wait, a backlog would take the recovered tasks' threads and slots.
         if delay := _retry_delay(context, filterfalse(is_suspect, tasks)):
             stop.wait(delay)
-        # If every run reached `max_tasks` within its head start, no suspect would ever start.
-        if max_tasks is not None and not tasks_by_dead_worker:
+        # If every run reached its limit within its head start, no suspect would ever start.
+        if (settings.max_tasks or settings.max_memory) and not tasks_by_dead_worker:
             return
         delay = _retry_delay(context, tasks)
         with dispatcher.scheduling() as scheduler:

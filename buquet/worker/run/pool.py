@@ -35,6 +35,7 @@ from buquet.worker.jobs import (
     must_run_alone,
     released,
 )
+from buquet.worker.memory import MemoryLimit
 from buquet.worker.messages import Candidate, WaitReason
 from buquet.worker.run.threads import Group, Threads
 from buquet.worker.settings import Settings
@@ -94,7 +95,11 @@ class Pool:
         self._threads = threads
         self._pid = os.getpid()
         self._task_numbers = count(1)
-        self.is_at_max_tasks = False
+        self._last_task_number = settings.max_tasks or math.inf
+        self.memory_limit: MemoryLimit | None = None
+        self.has_done_enough = False
+        """Whether the worker has reached `max_tasks` or `max_memory`."""
+        self._limits_reached = count()
         self._handlers_give_up_at = math.inf
         self._lingers_from = math.inf
         self._stuck_hooks: list[TimedHook] = []
@@ -189,23 +194,26 @@ class Pool:
 
     def _run_task(self, claim: Claim) -> bool:
         number = next(self._task_numbers)
-        max_tasks = self._settings.max_tasks
-        if number == max_tasks:
-            self._reach_max_tasks()
+        if number == self._settings.max_tasks:
+            self._take_no_more_tasks(logging.INFO, "max_tasks")
         claim.on_new_progress = self._heartbeat.wake
         claim.is_worker_stopping = self._is_stopping
         if claim.task.lost_count:
             self._announce_suspect(claim.task)
-        is_one_too_many = max_tasks is not None and number > max_tasks
+        is_one_too_many = number > self._last_task_number
         outcome = released(claim) if is_one_too_many else self._runner.run(claim)
         if outcome is None:
             self._threads.note_abandoned_thread_ended()
             return False
+        # Check before the result is written, because that write also claims more tasks.
+        if self.memory_limit and (excess := self.memory_limit.describe_excess()):
+            self._last_task_number = 0
+            self._take_no_more_tasks(logging.WARNING, f"max_memory ({excess})")
         self._finish(outcome)
         # The outcome may hold a traceback that refers to this frame. That cycle would keep both
         # alive until the next garbage collection.
         del outcome
-        if self.is_at_max_tasks:  # the poll loop ends the run after its last claim
+        if self.has_done_enough:  # the poll loop ends the run after its last claim
             self._dispatcher.timer.wake()
         return True
 
@@ -234,11 +242,15 @@ class Pool:
             # wake the other threads afterwards.
             self._dispatcher.timer.wake()
 
-    def _reach_max_tasks(self) -> None:
-        """Claim no more tasks. The run goes on until its claims have ended."""
+    def _take_no_more_tasks(self, level: int, limit: str) -> None:
+        """Stop claiming at a limit. The run goes on until its claims have ended."""
+        if next(self._limits_reached):  # each running task's thread may find too much memory
+            return
         self._dispatcher.stop_claiming()
-        self.is_at_max_tasks = True
-        logger.info("Reached max_tasks. Taking no more tasks, and stopping when these finish.")
+        self.has_done_enough = True
+        logger.log(
+            level, "Reached %s. Taking no more tasks, and stopping when these finish.", limit
+        )
         # Handlers are asked to stop only after the grace period, because the last task has just
         # started, and needs time to make progress.
         grace = self._settings.grace.total_seconds()
@@ -247,8 +259,8 @@ class Pool:
         self._lingers_from = now + min(grace, MAX_IDLE_GRACE_SECONDS)
 
     def report_lingering(self) -> None:
-        """Report, once, that threads are idle while the last of `max_tasks` take long."""
-        if not self.is_at_max_tasks or self._ledger.store.clock.monotonic() < self._lingers_from:
+        """Report, once, that threads are idle while the worker's last tasks take long."""
+        if not self.has_done_enough or self._ledger.store.clock.monotonic() < self._lingers_from:
             return
         if 0 < len(self._claims.all()) < self._settings.threads:
             self._lingers_from = math.inf

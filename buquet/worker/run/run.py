@@ -34,6 +34,7 @@ from buquet.worker.heartbeat import Heartbeat
 from buquet.worker.jobs import Lease
 from buquet.worker.just_submitted import JustSubmitted
 from buquet.worker.lock_files import Holdings, LockFile
+from buquet.worker.memory import MemoryLimit
 from buquet.worker.registration import Registration, first_record
 from buquet.worker.report import RunReport
 from buquet.worker.run import hook_threads
@@ -220,7 +221,7 @@ class Run:
             is_over = not self.dispatcher.seconds_left()
             # After `max_tasks`, wait for the running tasks. If one were interrupted instead, every
             # later run might interrupt it too.
-            has_done_enough = self.pool.is_at_max_tasks and not self.claims.all()
+            has_done_enough = self.pool.has_done_enough and not self.claims.all()
             return stop.is_set() or is_over or has_done_enough or self.threads.error is not None
 
         def first_beat() -> None:
@@ -240,7 +241,7 @@ class Run:
             try:
                 self.is_stoppable = True
                 self._start_threads()
-                recover_from_crashes(self._context, stop, self._settings.max_tasks)
+                recover_from_crashes(self._context, stop, self._settings)
                 if self.heartbeat.control.has_schedules:  # this worker may end before it sweeps
                     self._plan_schedules()
                 if self._burst and self._settings.prune_after:
@@ -256,9 +257,9 @@ class Run:
             if self._burst or self._ends_at < math.inf:
                 is_stopped = should_stop() if self._burst else stop.is_set()
                 return burst.report(
-                    is_stopped=is_stopped, has_done_enough=self.pool.is_at_max_tasks
+                    is_stopped=is_stopped, has_done_enough=self.pool.has_done_enough
                 )
-        return self.registration.report(has_done_enough=self.pool.is_at_max_tasks)
+        return self.registration.report(has_done_enough=self.pool.has_done_enough)
 
     def _recheck_store(self, error: BuquetError) -> None:
         """After a conflict on an unchanged object, end the run if the store has become unsafe.
@@ -278,6 +279,10 @@ class Run:
                 "crash when it stops. Apply the patch before all imports, or only in the web "
                 "server.",
                 green_library(),
+            )
+        if self._settings.max_memory:  # only now, since a startup hook may load a lot of data
+            self.pool.memory_limit = MemoryLimit(
+                self._settings.max_memory, self._ledger.store.clock
             )
         handlers = self._registry.handlers
         metrics.initialize_counters(handler.declared_type(key) for key, handler in handlers.items())

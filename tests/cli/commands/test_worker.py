@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import signal
+import sys
 from collections.abc import Callable
 from datetime import datetime, timedelta
 from pathlib import Path
@@ -79,6 +80,7 @@ def test_every_setting_reaches_a_supervised_process() -> None:
         threads=2,
         types="a,b",
         max_tasks=5,
+        max_memory=10**9,
         max_time=timedelta(seconds=50),
         no_check=True,
         log_format=LogFormat.JSON,
@@ -168,6 +170,20 @@ def test_a_worker_exits_after_max_tasks(command: Cli, queue: Queue, worker_modul
     assert statuses.count(TaskStatus.PENDING) == 5
 
 
+@pytest.mark.parametrize("has_psutil", [True, False])
+def test_max_memory_needs_proc_or_psutil(command, queue, worker_module, monkeypatch, has_psutil):
+    monkeypatch.setattr("buquet.worker.memory.STATM_PATH", "missing")
+    if not has_psutil:
+        monkeypatch.setitem(sys.modules, "psutil", None)
+    task = queue.submit("good", 1)
+
+    result = command("worker", worker_module, "--burst", "--max-memory", "1TB")
+
+    assert result.exit_code == (0 if has_psutil else 2)
+    assert queue.get(task.id).status == ("completed" if has_psutil else "pending")
+    assert has_psutil or "it needs the package psutil" in result.stderr
+
+
 def test_a_worker_exits_after_max_time_and_says_when_a_task_is_due(
     command: Cli, queue: Queue, worker_module: str
 ) -> None:
@@ -194,6 +210,10 @@ def test_a_worker_exits_after_max_time_and_says_when_a_task_is_due(
         (["--health-file", "."], "--health-file must be a file"),
         (["--reload"], "--burst and --reload can't be combined"),
         (["--max-tasks", "0"], "--max-tasks"),
+        *[
+            (["--max-memory", size], "is not a size above zero, such as 512MB")
+            for size in ("512", "0MB", "-1GB", "1e3MB", "lots", "")
+        ],
         (["--max-time", "0s"], "--max-time must be more than 0"),
         (["--processes", "0"], "--processes"),
         (["--log-format", "xml"], "--log-format"),
