@@ -17,8 +17,9 @@ from attrs import evolve, frozen
 from buquet.client.submit import build
 from buquet.concurrency.fan_out import act_on_each
 from buquet.core import index, keys, transitions
+from buquet.core.defaults import has_types
 from buquet.core.index import MIN_PRUNE_AGE
-from buquet.core.model import RUN_AUTHOR_PREFIX, Batch, Task, TaskStatus
+from buquet.core.model import RUN_AUTHOR_PREFIX, TYPED_TEXT, Batch, Task, TaskStatus
 from buquet.core.schedule import MAX_PLAN_AHEAD, Schedule
 from buquet.core.transitions import Facts
 from buquet.errors import DamagedObject, StoreUnavailable
@@ -225,7 +226,10 @@ class Planner:
 
 
 def _empty_batch(schedule: Schedule, batch_id: str) -> Batch:
-    return index.new_batch(batch_id, schedule.task_type, schedule.priority)
+    batch = index.new_batch(batch_id, schedule.task_type, schedule.priority)
+    if has_types(schedule.input_defaults):
+        return evolve(batch, requires=(*batch.requires, TYPED_TEXT))
+    return batch
 
 
 def _process_suspended_error(schedule: Schedule) -> StoreUnavailable:

@@ -4,6 +4,8 @@ The JSON always contains every field, so this is kept separately, as bit flags f
 `FIELD_UNSET_BIT`, `FIELD_IS_DEFAULT_BIT`, `FIELD_DERIVABLE_BIT` and `HAD_PYDANTIC_TYPES_BIT`. In
 memory, a `DictWithFieldFlags` carries the flags of its fields. In the store, they are a note: a
 short string beside the payload, which compresses one byte for each field.
+
+If an input has `TypedText`, a second part of its note compresses one byte for each string.
 """
 
 from __future__ import annotations
@@ -14,7 +16,7 @@ from collections.abc import Iterator, Mapping, MutableMapping
 from hashlib import sha256
 from typing import Any
 
-from buquet.core import payload
+from buquet.core import payload, typed_text
 from buquet.core.model import Task
 
 FIELD_UNSET_BIT = 1
@@ -33,6 +35,13 @@ date types, rather than plain strings."""
 MAX_NOTE_CHARS = 32 * 1024
 """The length limit of the note that lists a payload's defaulted fields. It is limited because each
 write of the batch includes it."""
+
+TYPES_SEPARATOR = "."
+"""Precedes the types of the strings in a note. No other part of a note has this character."""
+
+NEEDS_TYPED_TEXT = "needs buquet 0.12"
+"""Is stored with a schedule or an outbox row whose note has types, in a place where earlier
+versions refuse it and quote it. They would otherwise submit tasks that get plain strings."""
 
 
 class DictWithFieldFlags(dict[str, Any]):
@@ -75,30 +84,40 @@ def without(value: Any, flag: int) -> Any:
 def note_of(value: Any) -> str:
     """Return the note for a payload: a string that records which of its fields are defaults.
 
-    It is empty if the payload contains no `DictWithFieldFlags`.
+    It is empty if the payload contains neither a `DictWithFieldFlags` nor `TypedText`.
     """
     if payload.has_only_json_types(value):
         return ""
     objects = list(_walk_objects(value))
-    if DictWithFieldFlags not in map(type, objects):
+    codes = typed_text.type_codes(value)
+    if not codes and DictWithFieldFlags not in map(type, objects):
         return ""
     flags = bytes(
         mapping.flags.get(key, 0) if type(mapping) is DictWithFieldFlags else 0
         for mapping in objects
         for key in sorted(mapping)
     )
-    return f"{_digest(payload.copy(value))}:{b64encode(zlib.compress(flags)).decode()}"
+    note = f"{_digest(payload.copy(value))}:{_pack(flags)}"
+    return note + TYPES_SEPARATOR + _pack(codes) if codes else note
+
+
+def has_types(note: str) -> bool:
+    """Return whether a note has the types of strings, which versions before 0.12 would ignore."""
+    return TYPES_SEPARATOR in note
 
 
 def with_flags_from_note(value: Any, note: str) -> Any:
     """Return a copy of a payload whose objects know which fields are defaults, as `note` says.
 
-    The objects become `DictWithFieldFlags`s. A note that was made for another payload is ignored.
+    The objects become `DictWithFieldFlags`s, and strings that stand for other types become
+    `TypedText`. A note that was made for another payload is ignored.
     """
     if not 0 < len(note) <= MAX_NOTE_CHARS or not note.startswith(f"{_digest(value)}:"):
         return payload.copy(value)
+    flags, _, codes = note.split(":")[1].partition(TYPES_SEPARATOR)
     try:
-        return _with_field_flags(value, iter(zlib.decompress(b64decode(note.split(":")[1]))))
+        marked = typed_text.with_marks(value, _unpack(codes)) if codes else value
+        return _with_field_flags(marked, _unpack(flags))
     except (ValueError, zlib.error):
         return payload.copy(value)
 
@@ -115,8 +134,16 @@ def input_note(task: Task) -> str:
         return ""
     # Version 0.2 keeps the note when it replaces the input, perhaps by equal JSON that means more.
     replaced = [revision.version for revision in task.history if revision.event == "replaced"]
-    is_outdated = replaced and not note.endswith(f":{replaced[-1]}")
+    is_outdated = replaced and not has_types(note) and not note.endswith(f":{replaced[-1]}")
     return "" if is_outdated else ":".join(note.split(":")[:2])
+
+
+def _pack(numbers: bytes) -> str:
+    return b64encode(zlib.compress(numbers)).decode()
+
+
+def _unpack(text: str) -> Iterator[int]:
+    return iter(zlib.decompress(b64decode(text)))
 
 
 def _digest(value: Any) -> str:

@@ -16,7 +16,7 @@ from attrs import evolve, field, frozen
 from buquet.clock import EPOCH
 from buquet.core import keys, payload
 from buquet.core.calls import type_in_queue, without_queue
-from buquet.core.defaults import input_with_field_flags
+from buquet.core.defaults import DictWithFieldFlags, has_types, input_with_field_flags
 from buquet.core.iterables import as_tuple
 from buquet.core.model import Task
 from buquet.core.records import DEFAULT_QUEUE
@@ -313,15 +313,20 @@ class Handler:
     def _arguments(self, input: Any) -> Any:
         """Return arguments that user code may change, without harm to the input."""
         parameters = self.parameters
-        return parameters.arguments(input if parameters.are_typed else payload.copy(input))
+        has_note = self.takes_arguments and type(input) is DictWithFieldFlags
+        is_converted = has_note or parameters.are_typed
+        return parameters.arguments(input if is_converted else payload.copy(input))
 
     def input_of(self, task: Task) -> Any:
         """Return a copy of a task's input.
 
-        If the function has typed parameters, the copy records which fields were left to their
-        defaults.
+        If the arguments need conversion, the copy records which fields were left to their
+        defaults, and which strings stand for other types.
         """
-        has_flags = task.input_defaults and self.parameters.are_typed
+        note = task.input_defaults
+        has_flags = note and (
+            self.parameters.are_typed or (self.takes_arguments and has_types(note))
+        )
         return input_with_field_flags(task) if has_flags else payload.copy(task.input)
 
     def __call__(self, input: Any, context: Any) -> Any:

@@ -10,7 +10,9 @@ from contextlib import suppress
 from functools import cached_property
 from typing import Any, Protocol
 
-from buquet.core import payload
+from buquet.core import payload, typed_text
+from buquet.core.defaults import DictWithFieldFlags
+from buquet.core.typed_text import TypedText
 from buquet.errors import ConfigurationError, HandlerOutdated, InvalidPayload, PermanentError
 from buquet.handlers.hooks import require_plain_function
 from buquet.handlers.options import SubmitOptions
@@ -18,6 +20,7 @@ from buquet.values import hints, round_trip
 from buquet.values.function import Annotations, resolve_annotation, signature_of
 from buquet.values.hints import Misfit, UnknownMember
 from buquet.values.round_trip import warn_of_losses
+from buquet.values.scalars import TYPES_WITHOUT_ANNOTATION
 
 CONTEXT_PARAMETER = "context"
 """The parameter that receives the `TaskContext`. It is not part of the input."""
@@ -177,7 +180,9 @@ class Parameters(WholeInputParameters):
             shortest = _without_defaults(
                 self.types.normalized(given), self.types.normalized(defaults)
             )
-        forms = [shortest, input, defaults | given, as_stored]
+        # No earlier release could store these defaults, so none made a key with them.
+        plain = {key: it for key, it in defaults.items() if not payload.contains(it, TypedText)}
+        forms = [shortest, input, plain | given, as_stored]
         if not shortest:
             forms.append(None)
         return forms
@@ -212,7 +217,7 @@ class Parameters(WholeInputParameters):
             return arguments
         with warn_of_losses(self._name) as losses:
             losses.extend(self.losses(arguments, "input"))
-            if is_untyped:
+            if is_untyped and not payload.contains(arguments, TYPES_WITHOUT_ANNOTATION):
                 return dict(round_trip.evaluate_lazy_strings(arguments, "input", losses))
             return self.types.stored(arguments, "input", schema, losses)
 
@@ -265,7 +270,8 @@ class Parameters(WholeInputParameters):
         self.require_dict_input(given)
         types = self.types
         try:
-            return given if types.are_plain else types.arguments(given)
+            is_json = types.are_plain and type(given) is not DictWithFieldFlags
+            return given if is_json else types.arguments(given)
         except UnknownMember as error:
             raise HandlerOutdated(str(error)) from None
         except Misfit as error:
@@ -304,7 +310,7 @@ def _without_defaults(arguments: dict[str, Any], defaults: Mapping[str, Any]) ->
     return {
         key: value
         for key, value in arguments.items()
-        if key not in defaults or payload.canonical(value) != payload.canonical(defaults[key])
+        if key not in defaults or typed_text.canonical(value) != typed_text.canonical(defaults[key])
     }
 
 

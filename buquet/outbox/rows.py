@@ -79,6 +79,8 @@ def encode(item: Item, now: datetime) -> tuple[dict[str, str], str]:
         written.pop("queue_name", None)
     if not terms.forget_input:
         written.pop("forget_input", None)
+    if defaults.has_types(item.note):
+        written[defaults.NEEDS_TYPED_TEXT] = True
     call = {"type": item.declared_type, "input": item.input, "note": item.note, "options": written}
     receipt = token_hex(8)
     text = json.dumps(call | {"receipt": receipt})
@@ -89,6 +91,7 @@ def decode(row: Row, intake: Intake) -> tuple[Item, str]:
     """Return the task in an outbox row, and the row's receipt: a token that detects repeats."""
     call = json.loads(row.call)
     options = call["options"]
+    options.pop(defaults.NEEDS_TYPED_TEXT, None)
     options |= {
         name: from_json(options[name])
         for name, (_, from_json) in _JSON_CONVERTERS_BY_OPTION.items()

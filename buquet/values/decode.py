@@ -47,6 +47,8 @@ def decode(value: Any, hint: Any, path: str = "") -> Any:
         Misfit: naming the part that can't be converted.
     """
     try:
+        if hint is hints.Unannotated:
+            return scalars.restore_marked(value)
         read, hint = _reader_for(hint)
         found = value if value is None or read is None else read(value, hint)
         return payload.copy(value) if found is value else found

@@ -71,6 +71,8 @@ class Annotations:
         """The annotations by parameter name, as they are written."""
         self._unresolved: dict[str, str] = {}
         """Why an annotation can't be resolved, by parameter name."""
+        self._unannotated: set[str] = set()
+        """The parameters that have no annotation, or `Any`."""
         for parameter in signature.parameters.values():
             name = _KWARGS_KEY if parameter.kind is parameter.VAR_KEYWORD else parameter.name
             self._add(name, parameter.annotation, function)
@@ -88,6 +90,8 @@ class Annotations:
                 key: Any if hints.has_only_json_types(it) else it for key, it in found.items()
             }
             self._declared |= found
+            if hint is Any or annotation is inspect.Parameter.empty:
+                self._unannotated.add(name)
         except Exception as error:  # noqa: BLE001 -- an annotation can be any expression
             self._hints[name] = Any
             self._unresolved[name] = str(error)
@@ -116,6 +120,8 @@ class Annotations:
             if hint is Any and isinstance(schema, type):
                 with suppress(NameError):
                     hint = hints.field_hints(schema).get(name, Any)
+            if hint is Any and self._is_unannotated(name):
+                hint = hints.Unannotated
             try:
                 document[name] = round_trip.encode_argument(value, hint, place, losses)
                 flags[name] = round_trip.pydantic_scalars_flag(value, document[name], hint)
@@ -170,7 +176,7 @@ class Annotations:
             try:
                 arguments[name] = decode_as_sent(
                     value,
-                    self._hint(name),
+                    hints.Unannotated if self._is_unannotated(name) else self._hint(name),
                     f"input.{name}",
                     has_pydantic_scalars=name in with_scalars,
                 )
@@ -192,6 +198,9 @@ class Annotations:
         except Misfit as error:
             kind = NewerResult if isinstance(error, UnknownMember) else InvalidPayload
             raise kind(error.path, error.reason) from error.__cause__
+
+    def _is_unannotated(self, name: str) -> bool:
+        return (name if name in self._hints else _KWARGS_KEY) in self._unannotated
 
     def _hint(self, name: str) -> Any:
         return self._hints.get(name, self._hints.get(_KWARGS_KEY, Any))

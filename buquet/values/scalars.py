@@ -3,13 +3,22 @@
 from __future__ import annotations
 
 import sys
+from base64 import b64decode, b64encode
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Context, Decimal
 from typing import Any
+from uuid import UUID
 from zoneinfo import ZoneInfo
 
+from buquet.core.typed_text import TypedText
 from buquet.values import hints
+
+TYPE_BY_CODE = {1: UUID, 2: datetime, 3: date, 4: time, 5: Decimal, 6: bytes}
+"""The types that need no annotation, by their stored codes. A datetime is also a date, so it must
+come first."""
+
+TYPES_WITHOUT_ANNOTATION = tuple(TYPE_BY_CODE.values())
 
 _DECIMAL_CONTEXT = Context(prec=28)
 """The `decimal` context for conversions. The application's own context is not used, since it may
@@ -28,7 +37,9 @@ def evaluate_lazy_text(value: Any) -> Any:
 
 
 def write(value: Any) -> str | float:
-    """Return a value of one of the `hints.SCALARS` as JSON."""
+    """Return bytes, or a value of one of the `hints.SCALARS`, as JSON."""
+    if isinstance(value, bytes):
+        return b64encode(value).decode()
     if isinstance(value, timedelta):
         exact = Decimal(value // timedelta.resolution).scaleb(-6, _DECIMAL_CONTEXT)
         # A float has too few digits for the microseconds of centuries.
@@ -53,6 +64,18 @@ def read(value: Any, kind: Any) -> Any:
         if isinstance(value, str):
             return _parse_time(value, kind) if issubclass(kind, date | time) else kind(value)
     raise hints.invalid_value(kind)
+
+
+def restore_marked(value: Any) -> Any:
+    """Return a copy of a payload, in which each `TypedText` is the value that it stands for."""
+    if isinstance(value, dict):
+        return {str(key): restore_marked(each) for key, each in value.items()}
+    if isinstance(value, list | tuple):
+        return list(map(restore_marked, value))
+    if type(value) is not TypedText:
+        return value
+    kind = TYPE_BY_CODE[value.type_code]
+    return b64decode(value) if kind is bytes else read(value, kind)
 
 
 def zone_of(value: Any) -> object:

@@ -57,6 +57,36 @@ def test_a_lazy_string_is_translated_and_a_form_warns_of_its_repeated_values(app
     assert Path(warning.filename).match("contract/app.py")
 
 
+SIX_TYPES = """
+from datetime import UTC, datetime, time as clock_time
+from decimal import Decimal
+
+VALUES = [UUID(int=7), datetime(2030, 1, 31, tzinfo=UTC), date(2030, 1, 31), clock_time(9)]
+VALUES += [Decimal("1.50"), b"\\xff", {"id": UUID(int=7), "text": str(UUID(int=7))}]
+"""
+
+
+def pass_values_without_an_annotation(app):
+    app.deploy("return repr(n)", above=SIX_TYPES, parameters="n")
+    values = app.module.VALUES
+
+    if app.keeps("a UUID needs no annotation"):
+        assert app.run(app.submit({"n": values}))[0].output == repr(values)
+    else:
+        with pytest.raises((InvalidPayload, TypeError), match="UUID"):
+            app.submit({"n": values})
+
+
+@over(submit=IN_CODE)
+def test_standard_types_need_no_annotation_however_they_are_submitted(app):
+    pass_values_without_an_annotation(app)
+
+
+@over(["registry"], ["single"], RUN)
+def test_standard_types_need_no_annotation_however_they_are_run(app):
+    pass_values_without_an_annotation(app)
+
+
 @over(["django"], ["name"])
 def test_a_call_by_name_converts_nothing_for_a_function_of_django(app):
     app.deploy(parameters="n: date")

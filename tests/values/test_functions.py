@@ -78,11 +78,6 @@ def test_a_refusal_says_which_of_many_calls_it_means(tasks):
     assert not list(tasks.queue.list())
 
 
-def test_an_argument_without_an_annotation_must_be_json(tasks):
-    with pytest.raises(InvalidPayload, match=r"input\.id is of type UUID.*annotate it as UUID"):
-        tasks.task("a")(lambda id: None).submit(ID)
-
-
 def test_keyword_arguments_follow_their_annotation(tasks):
     def dates(name: str, **more: date):
         return repr([name, more])

@@ -1,0 +1,262 @@
+"""UUIDs, dates, decimals and bytes reach a parameter that has no annotation."""
+
+import json
+import pickle
+import random
+from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
+from decimal import Decimal
+from typing import Any
+from uuid import UUID
+from zoneinfo import ZoneInfo
+
+import pytest
+from hypothesis import strategies as st
+
+from buquet import InvalidPayload, Limit, Queue, Registry, UniqueConflict, Worker
+from buquet.core import defaults, keys
+from buquet.store.memory import MemoryStore
+from buquet.testing import assert_submitted
+from tests.fuzz.effort import for_examples
+from tests.values.shop import DAY, ID, PRICE, Level, Line, finished
+
+VALUES = [
+    ID,
+    DAY,
+    PRICE,
+    Decimal("1E+3"),
+    datetime.fromisoformat("2030-01-31T09:30:00.000005"),
+    datetime(2030, 1, 31, tzinfo=UTC),
+    datetime(2030, 1, 31, tzinfo=timezone(timedelta(hours=-3))),
+    datetime(2030, 10, 27, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Berlin")),
+    time(9, 30),
+    time(9, 30, tzinfo=UTC),
+    b"",
+    b"text",
+    b"\xff\x00",
+    [ID, str(ID), None, 1, [DAY, {"z": b"z", "a": "a"}], PRICE],
+    {"id": ID, "text": str(ID), "lines": [{"price": PRICE}, {"price": None}]},
+]
+
+
+class SummerTime(tzinfo):
+    """A time zone without a name that could be stored."""
+
+    def utcoffset(self, moment):
+        return None if moment is None else timedelta(hours=2)
+
+    def dst(self, moment):
+        return None
+
+
+def declare(tasks, **options):
+    """Declare a function without annotations, which returns what it received as text."""
+    return tasks.task("show", **options)(lambda value=None, **more: repr(more or value))
+
+
+def received(tasks, task):
+    return finished(tasks, task).output
+
+
+@pytest.mark.parametrize("value", VALUES, ids=repr)
+def test_value_arrives_with_its_type_also_in_kwargs(tasks, value):
+    show = declare(tasks)
+
+    assert received(tasks, show.submit(value)) == repr(value)
+    assert received(tasks, show.submit(other=value)) == repr({"other": value})
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("value", VALUES, ids=repr)
+def test_value_arrives_as_it_does_with_celerys_json_serializer(tasks, value):
+    from kombu.utils import json as celery_json
+
+    def types_of(part):
+        if isinstance(part, dict):
+            return {key: types_of(each) for key, each in part.items()}
+        return list(map(types_of, part)) if isinstance(part, list) else type(part)
+
+    calls = []
+
+    @tasks.task
+    def keep(value):
+        calls.append(value)
+
+    finished(tasks, keep.submit(value))
+    theirs = celery_json.loads(celery_json.dumps(value))
+
+    assert types_of(calls[0]) == types_of(theirs)
+    assert celery_json.dumps(calls[0]) == celery_json.dumps(theirs)
+
+
+LEAVES = st.one_of(
+    st.sampled_from([None, 1, "text"]),
+    st.uuids(),
+    (st.datetimes() | st.times()).map(lambda naive: naive.replace(fold=0)),  # `==` ignores it
+    st.dates(),
+    st.decimals(),
+    st.binary(max_size=5),
+)
+
+
+@for_examples(
+    100,
+    st.recursive(
+        LEAVES | LEAVES.map(str),
+        lambda inner: st.lists(inner) | st.dictionaries(st.sampled_from("zab.:"), inner),
+        max_leaves=12,
+    ),
+)
+def test_any_mix_of_values_and_their_text_arrives_unchanged(value):
+    tasks = Registry()
+    tasks.bind(Queue(MemoryStore()))
+
+    assert received(tasks, declare(tasks).submit(value)) == repr(value)
+
+
+def test_stored_input_has_plain_strings_that_searches_find(tasks):
+    task = declare(tasks).submit(ID, data=b"\xff")
+
+    assert json.dumps(task.input) == json.dumps({"value": str(ID), "data": "/w=="})
+    assert {type(each) for each in tasks.queue.get(task.id).input.values()} == {str}
+    assert assert_submitted(tasks.queue, "show", {"value": ID, "data": b"\xff"}).id == task.id
+    for wanted in (str(ID), {"value": ID}, {"data": b"\xff"}):
+        assert [each.id for each in tasks.queue.list(input=wanted)] == [task.id]
+
+
+def test_task_without_such_values_has_no_note_and_needs_no_feature(tasks):
+    task = declare(tasks).submit([str(ID), Level(1)])
+
+    assert task.input_defaults == ""
+    assert tasks.queue.ledger.batch(keys.batch_id_of_task(task.id)).requires == ("flat-keys",)
+
+
+def test_value_arrives_beside_annotated_parameters(tasks):
+    @tasks.task
+    def show(id: UUID, text: str, plain, anything: Any):
+        return repr([id, text, plain, anything])
+
+    task = show.submit(str(ID), str(ID), [ID], DAY)
+
+    assert received(tasks, task) == repr([ID, str(ID), [ID], DAY])
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [
+        (int, DAY),
+        (str, ID),
+        (object, ID),
+        (dict, {"id": ID}),
+        (list[Any], [ID]),
+        ("Undefined", ID),
+        (bytes, b""),
+    ],
+)
+def test_annotated_parameter_takes_only_what_its_annotation_restores(tasks, annotation, value):
+    def function(value, other=None): ...
+
+    function.__annotations__ = {"value": annotation}
+
+    with pytest.raises(InvalidPayload, match=r"^input\.value"):
+        tasks.task("a")(function).submit(value, other=ID)
+
+
+@pytest.mark.parametrize(
+    ("value", "says"),
+    [
+        (timedelta(1), r"input\.value is of type timedelta"),
+        ([ID, {ID}], r"input\.value\[1\] is of type set"),
+        ({"a": {ID: 1}}, r"input\.value\.a has the key UUID"),
+        ([ID, Line("a", PRICE)], r"input\.value\[1\] is of type Line"),
+        ([bytearray()], r"input\.value\[0\] is of type bytearray"),
+        ({"at": datetime(2030, 1, 1, tzinfo=SummerTime())}, r"value\.at would lose its time zone"),
+    ],
+)
+def test_value_that_would_not_survive_is_refused_with_its_path(tasks, value, says):
+    with pytest.raises(InvalidPayload, match=says):
+        declare(tasks).submit(value)
+
+    assert not list(tasks.queue.list())
+
+
+def test_list_that_contains_itself_is_refused(tasks):
+    value = [ID]
+    value.append(value)
+
+    with pytest.raises(InvalidPayload, match="nested deeper"):
+        declare(tasks).submit(value)
+
+
+def test_large_input_keeps_its_types_in_a_resubmit(tasks):
+    value = [{"id": UUID(int=number), "name": "a" * 100} for number in range(1000)]
+    task = finished(tasks, declare(tasks).submit(value))
+
+    assert "input" in task.apart
+    assert task.output == received(tasks, tasks.queue.resubmit(task.id)) == repr(value)
+
+
+def test_input_whose_types_do_not_fit_in_its_note_is_refused(tasks, monkeypatch):
+    monkeypatch.setattr(defaults, "MAX_NOTE_CHARS", 100)
+    value = random.Random(0).choices([ID, DAY, "text"], k=1000)
+
+    with pytest.raises(InvalidPayload, match="mixes too many values"):
+        declare(tasks).submit(value)
+
+
+def test_prepared_call_is_a_copy_that_survives_a_pickle_and_another_queue(tasks):
+    elsewhere = Registry()
+    value = [ID]
+    call = pickle.loads(pickle.dumps(declare(elsewhere).prepare(value)))
+    value.clear()
+
+    [task] = tasks.queue.submit_many([call])
+
+    Worker(tasks.queue, elsewhere).drain()
+    assert tasks.queue.get(task.id).output == repr([ID])
+
+
+def test_unique_key_tells_a_value_from_its_text(tasks):
+    show = declare(tasks, unique=True)
+
+    first, again, text = show.submit(ID), show.submit(value=ID), show.submit(str(ID))
+
+    assert first.id == again.id != text.id
+    assert [received(tasks, each) for each in (first, text)] == [repr(ID), repr(str(ID))]
+
+
+def test_argument_that_equals_its_default_has_the_same_unique_key(tasks):
+    function = tasks.task("a", unique=True)(lambda price=PRICE: None)
+
+    assert function.submit().id == function.submit(PRICE).id != function.submit(str(PRICE)).id
+
+
+@pytest.mark.parametrize(("old", "new"), [(ID, str(ID)), (str(ID), ID)])
+def test_text_under_the_key_of_a_value_is_another_input(tasks, old, new):
+    show = declare(tasks, unique="key")
+    task = show.submit(old)
+
+    with pytest.raises(UniqueConflict):
+        show.submit(new)
+    assert show.submit(old).id == show.using(on_conflict="replace").submit(new).id == task.id
+    assert received(tasks, task) == repr(new)
+
+
+def test_limit_and_fair_get_the_value(tasks):
+    seen = []
+
+    def year_of(value):
+        seen.append(value)
+        return value.year
+
+    show = declare(tasks, limit=Limit("a", concurrency=1, per=year_of), fair=year_of)
+
+    assert received(tasks, show.submit(DAY)) == repr(DAY)
+    assert set(map(type, seen)) == {date}
+
+
+def test_schedule_is_saved_again_when_only_a_type_changes(tasks):
+    show, schedules = declare(tasks), tasks.queue.schedules
+
+    for value in (str(ID), ID, str(ID)):
+        schedules.save("daily", show.prepare(value), cron="@daily")
+        assert received(tasks, schedules.trigger("daily")) == repr(value)
