@@ -12,7 +12,6 @@ from typing import Any, Protocol
 
 from buquet.core import payload, typed_text
 from buquet.core.defaults import DictWithFieldFlags
-from buquet.core.typed_text import TypedText
 from buquet.errors import ConfigurationError, HandlerOutdated, InvalidPayload, PermanentError
 from buquet.handlers.hooks import require_plain_function
 from buquet.handlers.options import SubmitOptions
@@ -161,6 +160,12 @@ class Parameters(WholeInputParameters):
                 stored |= self.types.stored({name: value}, "", None, [])
         return stored
 
+    @cached_property
+    def _unmarked_defaults(self) -> dict[str, Any]:
+        """The `stored_defaults` that releases before 0.12 could store, and so make a key from."""
+        stored = self.stored_defaults.items()
+        return {name: value for name, value in stored if not typed_text.type_codes(value)}
+
     def arguments(self, input: Any) -> Any:
         """Return the arguments by name, converted and with their defaults."""
         return {**self.defaults, **self.read(input)}
@@ -180,9 +185,7 @@ class Parameters(WholeInputParameters):
             shortest = _without_defaults(
                 self.types.normalized(given), self.types.normalized(defaults)
             )
-        # No earlier release could store these defaults, so none made a key with them.
-        plain = {key: it for key, it in defaults.items() if not payload.contains(it, TypedText)}
-        forms = [shortest, input, plain | given, as_stored]
+        forms = [shortest, input, self._unmarked_defaults | given, as_stored]
         if not shortest:
             forms.append(None)
         return forms
@@ -310,7 +313,9 @@ def _without_defaults(arguments: dict[str, Any], defaults: Mapping[str, Any]) ->
     return {
         key: value
         for key, value in arguments.items()
-        if key not in defaults or typed_text.canonical(value) != typed_text.canonical(defaults[key])
+        if key not in defaults
+        or payload.canonical(value) != payload.canonical(defaults[key])
+        or typed_text.type_codes(value) != typed_text.type_codes(defaults[key])
     }
 
 
