@@ -19,6 +19,7 @@ from buquet.cli.options import flag, option
 from buquet.cli.output import show
 from buquet.cli.settings import env_override_warnings, is_on_command_line, parameter_source
 from buquet.client.queue import Queue, connect
+from buquet.client.sandbox import is_test_run
 from buquet.core import keys
 from buquet.errors import ConfigurationError, StoreAccessDenied
 from buquet.handlers.options import SubmitOptions
@@ -28,7 +29,6 @@ from buquet.store.location import SITE_URL_VARIABLE
 from buquet.store.names import full_url_of, redacted, url_of
 from buquet.store.plugins import is_plugin_store, is_plugin_url
 from buquet.store.sqlite.pool import is_missing
-from buquet.testing.sandbox import is_test_run
 
 Url = Annotated[
     str | None,

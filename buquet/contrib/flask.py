@@ -32,7 +32,7 @@ from attrs import evolve
 from flask import Flask, appcontext_pushed, current_app, has_app_context, request_started
 from flask.cli import ScriptInfo, with_appcontext
 
-from buquet.client import hints
+from buquet.client import hints, sandbox
 from buquet.client.intake import NewTask
 from buquet.client.queue import Queue, connect
 from buquet.client.registry import Registry
@@ -49,7 +49,6 @@ from buquet.outbox.worker import RelayingWorker
 from buquet.store.location import OPTIONS, QUEUE_OPTIONS
 from buquet.store.names import full_url_of, redacted
 from buquet.store.tracebacks import hiding_locals
-from buquet.testing import sandbox
 from buquet.worker import RunReport, Worker
 from buquet.worker.run.run import count_user_threads
 from buquet.worker.worker import drain_starter_of

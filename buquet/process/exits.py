@@ -20,6 +20,7 @@ from types import FrameType
 from typing import NoReturn
 
 from buquet import errors
+from buquet.client.sandbox import is_test_run
 from buquet.clock import SystemClock
 from buquet.concurrency.threads import new_thread
 from buquet.core.texts import clean
@@ -27,7 +28,6 @@ from buquet.errors import BuquetError, SubmitUnclear, shortened
 from buquet.process import lifeline, stderr, stdout
 from buquet.process.stdout import OutputLost
 from buquet.store.names import with_redacted_urls
-from buquet.testing.sandbox import is_test_run
 
 DONE = 0
 FAILED = 1

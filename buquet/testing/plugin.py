@@ -7,8 +7,8 @@ from collections.abc import Iterator
 import pytest
 
 from buquet.client.queue import Queue, connect
+from buquet.client.sandbox import sandboxed_test
 from buquet.testing.clock import FakeClock
-from buquet.testing.sandbox import sandboxed_test
 
 
 @pytest.fixture(autouse=True)

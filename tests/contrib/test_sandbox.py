@@ -362,7 +362,7 @@ BUSY_MAIN_THREAD = """
 import unittest
 from concurrent.futures import ThreadPoolExecutor
 
-from buquet.testing.sandbox import is_test_run
+from buquet.client.sandbox import is_test_run
 
 
 def count_misses():

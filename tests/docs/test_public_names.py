@@ -29,6 +29,7 @@ from buquet import (
 from buquet.cli.app import app
 from buquet.cli.settings import configurable_options
 from buquet.client.query.selection import Filters
+from buquet.client.sandbox import TEST_STORE_VARIABLE
 from buquet.client.schedules import ScheduleOptions
 from buquet.contrib.django.default_store import UNNAMED_STORE_VARIABLE
 from buquet.contrib.flask_loading import SITE_COMMAND_VARIABLE
@@ -40,7 +41,6 @@ from buquet.process.service import SYS_PATH_VARIABLE
 from buquet.store.location import SITE_URL_VARIABLE, open_store
 from buquet.store.memory import MemoryStore
 from buquet.store.s3 import S3Store
-from buquet.testing.sandbox import TEST_STORE_VARIABLE
 from tests.cli.command_tree import commands_of
 from tests.docs.attributes import ATTRIBUTES
 from tests.docs.reading import DOCUMENTS, README, ROOT, blocks, languages, name_of

@@ -12,7 +12,7 @@ from django.conf import settings
 from django.core import checks
 from django.utils.module_loading import autodiscover_modules
 
-from buquet.testing.sandbox import is_importing
+from buquet.client.sandbox import is_importing
 
 logger = logging.getLogger(__name__)
 

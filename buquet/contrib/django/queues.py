@@ -18,6 +18,7 @@ from django.core import mail
 from django.core.signals import request_started, setting_changed
 from django.dispatch import Signal
 
+from buquet.client import sandbox
 from buquet.client.queue import Queue, connect
 from buquet.client.submit import slow_loops
 from buquet.concurrency.fork import renew_lock_after_fork
@@ -28,7 +29,6 @@ from buquet.handlers.hooks import Hook, TaskHooks
 from buquet.store.location import full_url_at
 from buquet.store.names import full_url_of, url_of
 from buquet.store.tracebacks import hiding_locals
-from buquet.testing import sandbox
 
 DEFAULT_SQLITE_FILE = "queue.db"
 """The default store: a file of this name in `BASE_DIR`."""

@@ -22,6 +22,7 @@ from django.utils import timezone, translation
 from buquet.client import hints
 from buquet.client.queue import Queue
 from buquet.client.registry import Registry
+from buquet.client.sandbox import add_worker_per_test, require_store_of_test
 from buquet.client.schedule_sync import OwnerAndSchedules
 from buquet.client.schedules import Periodic
 from buquet.contrib.django import default_store, queues
@@ -41,7 +42,6 @@ from buquet.errors import ConfigurationError
 from buquet.handlers.handler import Handler
 from buquet.outbox.relay import Relay
 from buquet.outbox.worker import RelayingWorker
-from buquet.testing.sandbox import add_worker_per_test, require_store_of_test
 from buquet.worker import RunReport, TaskContext, Worker
 from buquet.worker.execute.processes import importing
 from buquet.worker.handlers import require_same_limits

@@ -16,6 +16,7 @@ from django.core.management.base import CommandError, CommandParser
 from buquet.cli.app import app, main
 from buquet.cli.options import split_names
 from buquet.cli.session import Call, Site, within
+from buquet.client.sandbox import children_confined_to
 from buquet.contrib.django import default_store
 from buquet.contrib.django.loading import load_site
 from buquet.contrib.django.management import base
@@ -23,7 +24,6 @@ from buquet.contrib.django.outbox.relay import backlog_of, doctor_checks
 from buquet.contrib.django.queues import have_same_store
 from buquet.contrib.django.site import HAS_DJANGO_TASKS, get_queue
 from buquet.errors import InvalidOptions
-from buquet.testing.sandbox import children_confined_to
 
 _DJANGO_OPTIONS = ("--backend", "--queue-name", "--settings", "--pythonpath")
 _DJANGO_FLAGS = ("--traceback", "--skip-checks", "--no-color")

@@ -9,6 +9,7 @@ from attrs import asdict
 from django.core.management.base import CommandError, CommandParser
 
 from buquet.cli.output import show
+from buquet.client.sandbox import is_test_run
 from buquet.contrib.django.loading import load_site
 from buquet.contrib.django.management.base import QueueCommand, worker_for_sweep_hooks
 from buquet.contrib.django.outbox.relay import backlog_of
@@ -16,7 +17,6 @@ from buquet.contrib.django.site import get_queue
 from buquet.process.exits import INTERRUPTED, exit_watchdog
 from buquet.process.stopping import stop_sweep_on_signal
 from buquet.sweeper.sweeper import describe_unfinished, sweeper_for_command
-from buquet.testing.sandbox import is_test_run
 
 
 class Command(QueueCommand):

@@ -15,6 +15,7 @@ from buquet.cli.app import app
 from buquet.cli.commands.worker import WorkerOptions
 from buquet.cli.options import split_names
 from buquet.cli.session import Site, within
+from buquet.client.sandbox import children_confined_to, is_test_run
 from buquet.contrib.django.management import base
 from buquet.contrib.django.site import get_queue
 from buquet.contrib.django.worker import make_worker
@@ -23,7 +24,6 @@ from buquet.core.iterables import as_tuple
 from buquet.process import exporter
 from buquet.process.exits import run_and_exit
 from buquet.store.names import url_of
-from buquet.testing.sandbox import children_confined_to, is_test_run
 
 _WORKER_OPTION_DEFAULTS = {
     each.name: each.default for each in fields(WorkerOptions) if each.name != "target"
