@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any, Protocol
 
-from buquet.client.draining.order import order_of
 from buquet.client.queue import Queue
 from buquet.client.registry import TaskFunction
+from buquet.client.submit.order import order_of
 from buquet.core.model import Task
 from buquet.values.encode import matches
 from buquet.values.hints import Unannotated

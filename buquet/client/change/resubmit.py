@@ -14,8 +14,8 @@ from buquet.client.change.update import (
     dependency_levels,
     packed_dependencies,
 )
-from buquet.client.draining.order import Submit
 from buquet.client.submit import build, insert
+from buquet.client.submit.order import Submit
 from buquet.concurrency.fan_out import act_on_each
 from buquet.core import dependencies, id_runs, keys, transitions
 from buquet.core.model import Batch, Task, TaskStatus, changed

@@ -8,8 +8,8 @@ from typing import NamedTuple, Protocol
 
 from attrs import define, field
 
-from buquet.client.draining import order
-from buquet.client.draining.order import TaskSortKey
+from buquet.client.submit import order
+from buquet.client.submit.order import TaskSortKey
 from buquet.core.commit import AttemptError, Commit
 from buquet.core.model import Revision, Task, TaskStatus
 from buquet.errors import TaskFailed

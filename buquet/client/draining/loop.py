@@ -15,7 +15,7 @@ from contextvars import Context, copy_context
 from typing import Protocol
 
 from buquet.client.draining.eager import Eager, ImmediateModeQueue
-from buquet.client.draining.order import TaskSortKey
+from buquet.client.submit.order import TaskSortKey
 from buquet.concurrency.threads import empty_context
 from buquet.core.commit import Commit
 from buquet.core.model import Task, changed

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from attrs import define, field
 
-from buquet.client.draining.order import TaskSortKey
+from buquet.client.submit.order import TaskSortKey
 from buquet.core import keys
 from buquet.ledger.reader import ListedEntry
 from buquet.worker.messages import LIMIT_REASONS, MayStartVerdict, WaitReason

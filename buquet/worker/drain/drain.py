@@ -14,8 +14,8 @@ from functools import partial
 from attrs import evolve
 
 from buquet.client.draining.loop import Loop
-from buquet.client.draining.order import AFTER_ALL, BEFORE_ALL, TaskSortKey, order_of
 from buquet.client.queue import Queue
+from buquet.client.submit.order import AFTER_ALL, BEFORE_ALL, TaskSortKey, order_of
 from buquet.core import dependencies, expiry_reasons, index, keys, timing
 from buquet.core.calls import kind_of
 from buquet.core.commit import Commit

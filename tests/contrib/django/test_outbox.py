@@ -747,7 +747,7 @@ def race_relays(site, package):
 )
 def test_a_backlog_drains_in_bounded_memory(site, monkeypatch):
     # The order of submits has a bound of its own, which this backlog would not reach.
-    monkeypatch.setattr("buquet.client.draining.order.MAX_REMEMBERED_BATCHES", 100)
+    monkeypatch.setattr("buquet.client.submit.order.MAX_REMEMBERED_BATCHES", 100)
     size = 10_000 if site.database == "postgres" else 2500  # the same code reads both
     if site.database == "sqlite":
         connections["sqlite"].cursor().execute("PRAGMA synchronous = OFF")
