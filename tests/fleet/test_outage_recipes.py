@@ -12,7 +12,7 @@ import requests
 from attrs import evolve
 
 from buquet import Queue, Registry, Worker, current_context
-from buquet.cli.commands.outage_checks import check_outcomes, check_threads
+from buquet.cli.doctor.outage_checks import check_outcomes, check_threads
 from tests.docs.reading import ROOT, python_under
 from tests.fleet.fleet import Remote
 from tests.simulation.engine import Process

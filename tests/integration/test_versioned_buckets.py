@@ -9,7 +9,7 @@ from attrs import evolve
 from botocore.exceptions import ConnectTimeoutError, ReadTimeoutError
 
 from buquet import Queue, StoreUnavailable, Worker
-from buquet.cli.commands.store_checks import examine_store
+from buquet.cli.doctor.store_checks import examine_store
 from tests.docs.reading import ROOT, blocks
 from tests.security.guarded import BUCKET, run_guarded
 from tests.security.guarded import ROOT as ROOT_USER

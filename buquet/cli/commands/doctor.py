@@ -12,9 +12,9 @@ import typer
 from attrs import asdict
 from rich.text import Text
 
-from buquet.cli.commands.outage_checks import check_outcomes, check_threads, stalled_workers
 from buquet.cli.commands.stats import live_workers
-from buquet.cli.commands.store_checks import (
+from buquet.cli.doctor.outage_checks import check_outcomes, check_threads, stalled_workers
+from buquet.cli.doctor.store_checks import (
     Finding,
     Level,
     chain_unless_failed,

@@ -13,7 +13,7 @@ from rich.filesize import decimal
 
 from buquet import Progress, Queue, Registry, connect
 from buquet.cli.commands.doctor import examine_queue
-from buquet.cli.commands.store_checks import (
+from buquet.cli.doctor.store_checks import (
     Level,
     _check_bucket_settings,
     _check_conditional_deletes,

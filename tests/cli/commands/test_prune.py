@@ -27,7 +27,7 @@ def test_prune_rejects_age_under_one_day(cli: Cli) -> None:
 
 
 def test_doctor_advises_prune_for_a_large_file_until_its_pages_are_free(cli, queue, monkeypatch):
-    monkeypatch.setattr("buquet.cli.commands.store_checks.SQLITE_SIZE_WARNING_BYTES", 500_000)
+    monkeypatch.setattr("buquet.cli.doctor.store_checks.SQLITE_SIZE_WARNING_BYTES", 500_000)
     queue.store.put("filler", bytes(1_000_000))
     queue.close()
     assert "buquet prune" in cli("doctor").stdout

@@ -16,7 +16,7 @@ from typing import Any
 from attrs import frozen
 from rich.filesize import decimal
 
-from buquet.cli.commands.lifecycle_rules import LifecycleRules
+from buquet.cli.doctor.lifecycle_rules import LifecycleRules
 from buquet.client import hints
 from buquet.client.queue import Queue
 from buquet.errors import StoreError, StoreUnsuitable

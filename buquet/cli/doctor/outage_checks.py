@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Collection, Iterator
 from datetime import datetime, timedelta
 
-from buquet.cli.commands.store_checks import Finding, Level
+from buquet.cli.doctor.store_checks import Finding, Level
 from buquet.client import hints
 from buquet.client.query.stats import Stats
 from buquet.core import texts

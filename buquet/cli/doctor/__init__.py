@@ -1,0 +1,1 @@
+"""The checks that the command `doctor` runs on a store and on its workers."""
