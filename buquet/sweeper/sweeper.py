@@ -1,6 +1,5 @@
 """`Sweeper`: expires late tasks, and recovers the tasks of dead workers."""
 
-# ruff: noqa: SLF001 -- the functions below `Sweeper` keep internal options out of its public API
 from __future__ import annotations
 
 import logging
@@ -99,20 +98,7 @@ class Sweeper:
     def __init__(
         self, queue: Queue, *, threads: int = 8, prune_after: Duration | None = None
     ) -> None:
-        self._queue = queue
-        self._ledger = queue.ledger
-        self._threads = threads
-        self._pruner = Pruner(queue.ledger, prune_after) if prune_after else None
-        self._interval = DEFAULT_INTERVAL
-        self._regular_ahead: timedelta | None = None
-        self._should_stop: Callable[[], bool] = lambda: False
-        self._memory = Memory(queue.ledger, threads)
-        self._sweep_began_at = self._plan_again_at = EPOCH
-        # `sweeper_for_worker` and `sweeper_for_command` replace these collaborators.
-        self._catch_up = BacklogCatchUp(queue, threads=threads)
-        self._hand_over_backlog: Callable[[], None] | None = None
-        self._lease_wait: LeaseWait | None = None
-        self._on_progress: OnProgress = lambda _count, _total: None
+        self._runner = SweepRunner(queue, threads=threads, prune_after=prune_after)
 
     def sweep_once(
         self, *, full: bool = False, ahead: Duration = PLAN_AHEAD, stop: Event | None = None
@@ -134,6 +120,61 @@ class Sweeper:
         Raises:
             StoreError: if the index can't be read. A batch that can't be read is only counted.
         """
+        return self._runner.sweep_once(full=full, ahead=ahead, stop=stop)
+
+    def run(self, stop: Event, *, interval: Duration = DEFAULT_INTERVAL) -> None:
+        """Sweep once per `interval`, taking turns with other sweepers.
+
+        When you set the event `stop`, the sweeper gives no more tasks a final status, calls the
+        remaining hooks, and returns.
+        """
+        self._runner.run(stop, interval=interval)
+
+
+class SweepRunner:
+    """Does the work of a `Sweeper`, with the options that only workers and commands need.
+
+    Args:
+        queue: the queue to sweep.
+        threads: how many batches are visited at a time.
+        prune_after: how long to keep finished tasks, or None to keep them all.
+        catch_up: expires an overdue backlog, if the caller has such an object already.
+        hand_over_backlog: asks another thread to run `catch_up`. Without it, the sweep does.
+        lease_wait: makes a sweep wait before it takes tasks from a worker.
+        interval: how soon the next sweep is due, unless `run` says otherwise.
+        on_progress: is called whenever tasks have been expired.
+    """
+
+    def __init__(
+        self,
+        queue: Queue,
+        *,
+        threads: int = 8,
+        prune_after: Duration | None = None,
+        catch_up: BacklogCatchUp | None = None,
+        hand_over_backlog: Callable[[], None] | None = None,
+        lease_wait: LeaseWait | None = None,
+        interval: timedelta = DEFAULT_INTERVAL,
+        on_progress: OnProgress | None = None,
+    ) -> None:
+        self._queue = queue
+        self._ledger = queue.ledger
+        self._threads = threads
+        self._pruner = Pruner(queue.ledger, prune_after) if prune_after else None
+        self._catch_up = catch_up or BacklogCatchUp(queue, threads=threads)
+        self._hand_over_backlog = hand_over_backlog
+        self._lease_wait = lease_wait
+        self._interval = interval
+        self._on_progress: OnProgress = on_progress or (lambda _count, _total: None)
+        self._regular_ahead: timedelta | None = None
+        self._should_stop: Callable[[], bool] = lambda: False
+        self._memory = Memory(queue.ledger, threads)
+        self._sweep_began_at = self._plan_again_at = EPOCH
+
+    def sweep_once(
+        self, *, full: bool = False, ahead: Duration = PLAN_AHEAD, stop: Event | None = None
+    ) -> SweepReport:
+        """See `Sweeper.sweep_once`."""
         self._should_stop = stop.is_set if stop else lambda: False
         report = self._plan_and_sweep(seconds(ahead, what="ahead"), full=full)
         if self._pruner is not None:
@@ -145,11 +186,7 @@ class Sweeper:
         return report
 
     def run(self, stop: Event, *, interval: Duration = DEFAULT_INTERVAL) -> None:
-        """Sweep once per `interval`, taking turns with other sweepers.
-
-        When you set the event `stop`, the sweeper gives no more tasks a final status, calls the
-        remaining hooks, and returns.
-        """
+        """See `Sweeper.run`."""
         self._should_stop = stop.is_set
         interval = self._interval = seconds(interval, what="interval")
         lock = Lock(self._ledger, "sweep")
@@ -175,6 +212,15 @@ class Sweeper:
                     metrics.count_store_error("sweep")
         with suppress(BuquetError):  # it lapses by itself
             without_retries(lock.release)
+
+    def describe_unfinished(self, report: SweepReport) -> str:
+        """Return a note on why a sweep has left overdue tasks; empty if there is nothing to say."""
+        if self._should_stop():
+            return "The sweep was interrupted. The next sweep will expire any remaining tasks."
+        if count_late(report) and not self._catch_up.has_turn:
+            tasks = texts.count(count_late(report), "overdue task")
+            return f"Another process is catching up on about {tasks}, so this sweep skipped them."
+        return ""
 
     def _plan_and_sweep(self, ahead: timedelta, *, full: bool = False) -> SweepReport:
         report = SweepReport()
@@ -249,40 +295,18 @@ class Sweeper:
             self._sweep(report, ahead, full=False)
 
 
-def sweeper_for_worker(
-    queue: Queue,
-    catch_up: BacklogCatchUp,
-    request_catch_up: Callable[[], None],
-    prune_after: timedelta | None,
-) -> Sweeper:
-    """Return a sweeper that hands an overdue backlog over to a worker's catch-up thread."""
-    sweeper = Sweeper(queue, threads=1, prune_after=prune_after)
-    sweeper._catch_up = catch_up
-    sweeper._hand_over_backlog = request_catch_up
-    return sweeper
-
-
 def sweeper_for_command(
     queue: Queue,
     stop: Event | None = None,
     interval: timedelta = timedelta.max,
     on_progress: OnProgress | None = None,
-) -> Sweeper:
+) -> SweepRunner:
     """Return a sweeper that, on a remote store, waits before it takes tasks from a worker."""
-    sweeper = Sweeper(queue)
-    sweeper._interval = min(DEFAULT_INTERVAL, interval)
-    if on_progress:
-        sweeper._on_progress = on_progress
-    if queue.ledger.journal:  # only buckets and PostgreSQL have one
-        sweeper._lease_wait = LeaseWait(queue.ledger, stop, interval)
-    return sweeper
-
-
-def describe_unfinished(sweeper: Sweeper, report: SweepReport) -> str:
-    """Return a note on why a sweep has left overdue tasks; empty if there is nothing to say."""
-    if sweeper._should_stop():
-        return "The sweep was interrupted. The next sweep will expire any remaining tasks."
-    if count_late(report) and not sweeper._catch_up.has_turn:
-        tasks = texts.count(count_late(report), "overdue task")
-        return f"Another process is catching up on about {tasks}, so this sweep skipped them."
-    return ""
+    # Only buckets and PostgreSQL have a journal.
+    lease_wait = LeaseWait(queue.ledger, stop, interval) if queue.ledger.journal else None
+    return SweepRunner(
+        queue,
+        lease_wait=lease_wait,
+        interval=min(DEFAULT_INTERVAL, interval),
+        on_progress=on_progress,
+    )

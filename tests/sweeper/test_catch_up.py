@@ -11,7 +11,7 @@ from buquet.ledger.lock import Lock
 from buquet.store import MemoryStore
 from buquet.store.sqlite import SqliteStore
 from buquet.sweeper import catch_up
-from buquet.sweeper.sweeper import describe_unfinished, sweeper_for_command
+from buquet.sweeper.sweeper import sweeper_for_command
 from buquet.testing import FakeClock, FaultyStore
 
 ORDINARY = 5
@@ -81,12 +81,12 @@ def test_sweep_leaves_the_backlog_to_the_holder_until_the_lock_lapses(queue):
         BACKLOG,
         0,
     )
-    assert f"catching up on about {BACKLOG} overdue" in describe_unfinished(sweeper, report)
+    assert f"catching up on about {BACKLOG} overdue" in sweeper.describe_unfinished(report)
 
     queue.store.clock.advance(minutes=1)
     report = sweeper.sweep_once()
 
-    assert (report.expired, describe_unfinished(sweeper, report)) == (BACKLOG, "")
+    assert (report.expired, sweeper.describe_unfinished(report)) == (BACKLOG, "")
 
 
 def test_full_sweep_ignores_the_lock(queue):

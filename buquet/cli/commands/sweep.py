@@ -21,7 +21,7 @@ from buquet.process.exits import DONE, FAILED, INTERRUPTED
 from buquet.process.logs import log_to_stderr
 from buquet.process.service import LOOPBACK
 from buquet.process.stopping import stop_on_signal, stop_sweep_on_signal
-from buquet.sweeper.sweeper import describe_unfinished, sweeper_for_command
+from buquet.sweeper.sweeper import sweeper_for_command
 from buquet.worker.settings import DEFAULT_GRACE
 
 logger = logging.getLogger(__name__)
@@ -61,7 +61,7 @@ def sweep(
     counts = asdict(report, filter=lambda attribute, _: attribute.name not in ("backlog", "pruned"))
     document = {**counts, "backlog": backlog_as_json(report.backlog, "running", "late")}
     session.print_result(document, *(f"{name}: {number}" for name, number in counts.items()))
-    if note := describe_unfinished(sweeping, report):
+    if note := sweeping.describe_unfinished(report):
         show.note(note)
     if stop and stop.is_set():
         raise typer.Exit(INTERRUPTED)

@@ -22,7 +22,7 @@ from buquet.ledger.compare_and_set import FALSE_CONFLICT
 from buquet.store.abilities import abilities_of
 from buquet.store.base import SqlStore
 from buquet.store.check import recheck_conditions
-from buquet.sweeper.sweeper import sweeper_for_worker
+from buquet.sweeper.sweeper import SweepRunner
 from buquet.worker.claim.claimed_batch import ClaimContext, ClaimedBatches
 from buquet.worker.claim.claims import Claims
 from buquet.worker.claim.shared_limits import SharedLimits
@@ -299,10 +299,11 @@ class Run:
         start(Group.GUARDS, partial(self.heartbeat.run, self.claims), "heartbeat")
         start(Group.GUARDS, partial(self.pool.watchdog.run, self._check_hooks), "watchdog")
         if interval:
-            sweeper = sweeper_for_worker(
+            sweeper = SweepRunner(
                 self._queue,
+                threads=1,
                 catch_up=self._catch_up.catch_up,
-                request_catch_up=self._catch_up.request,
+                hand_over_backlog=self._catch_up.request,
                 prune_after=self._settings.prune_after,
             )
             sweep = partial(sweeper.run, self._stop_sweeps, interval=interval)

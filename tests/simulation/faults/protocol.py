@@ -373,7 +373,7 @@ add(
 )
 
 
-@wrap("stop", "a sweeper is not told to stop", "sweeper.sweeper.Sweeper.run")
+@wrap("stop", "a sweeper is not told to stop", "sweeper.sweeper.SweepRunner.run")
 def _(run, sweeper, stop, **options):
     run(sweeper, sweeper._ledger.store.clock.event(), **options)
 
@@ -619,7 +619,7 @@ add("schedule", "a change drops missed runs", "core.schedule.Schedule.inherited"
 add(
     "schedule",
     "a slow sweeper does not plan at its start",
-    "sweeper.Sweeper.run",
+    "sweeper.sweeper.SweepRunner.run",
     with_altered("_plan", skip),
 )
 

@@ -16,7 +16,7 @@ from buquet.contrib.django.outbox.relay import backlog_of
 from buquet.contrib.django.site import get_queue
 from buquet.process.exits import INTERRUPTED, exit_watchdog
 from buquet.process.stopping import stop_sweep_on_signal
-from buquet.sweeper.sweeper import describe_unfinished, sweeper_for_command
+from buquet.sweeper.sweeper import sweeper_for_command
 
 
 class Command(QueueCommand):
@@ -49,7 +49,7 @@ class Command(QueueCommand):
         self.report(
             asdict(report, filter=lambda attribute, _: attribute.name not in ("backlog", "pruned"))
         )
-        note = describe_unfinished(sweeper, report)
+        note = sweeper.describe_unfinished(report)
         if stop and stop.is_set():
             raise CommandError(note, returncode=INTERRUPTED)
         if note and options["verbosity"]:
