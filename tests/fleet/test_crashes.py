@@ -20,6 +20,7 @@ from tests.support.planted_faults import caught
 
 SUSPECTS = "worker.scheduler.limits.suspects"
 WAITS = "worker.scheduler.choosing.crash_waits"
+HEAD_START = "worker.scheduler.choosing.head_start"
 
 
 @pytest.fixture(params=["aws", heavy("sqlite")])
@@ -436,20 +437,20 @@ def test_burst_runs_recovered_tasks_before_a_backlog_without_deadlines(fleet, co
         ),
         caught(
             "other tasks get no head start",
-            f"{WAITS}.HEAD_START_SECONDS",
+            f"{HEAD_START}.HEAD_START_SECONDS",
             0,
             test_bursts_run_other_tasks_between_crashes,
         ),
         caught(
             "a burst gives no head start after one crash",
-            f"{WAITS}.CrashWaits.begin_head_start",
-            lambda begin, waits, seconds, is_burst: begin(waits, seconds, is_burst=False),
+            f"{WAITS}.CrashWaits.hold_recovered_tasks",
+            returns(None),
             test_bursts_run_other_tasks_between_crashes,
             threads=1,
         ),
         caught(
             "the head start ends before the tasks with deadlines have run",
-            f"{WAITS}.CrashWaits.deadline_task_ran",
+            f"{HEAD_START}.HeadStart.deadline_task_ran",
             returns(None),
             test_bursts_run_other_tasks_between_crashes,
             seconds=3,

@@ -36,7 +36,9 @@ def recover_from_crashes(context: ClaimContext, stop: Event, settings: Settings)
         delay = _retry_delay(context, tasks)
         with dispatcher.scheduling() as scheduler:
             waits = scheduler.crash_waits
-            waits.begin_head_start(dispatcher.seconds_left(), is_burst=context.is_burst)
+            waits.head_start.begin(dispatcher.seconds_left())
+            if context.is_burst:
+                waits.hold_recovered_tasks()
             waits.expect_retries(delay)
 
 

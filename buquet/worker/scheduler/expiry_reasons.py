@@ -6,7 +6,9 @@ which kinds have recently waited for a limit, and its record tells the sweeps.
 
 from __future__ import annotations
 
+from collections.abc import Collection, Iterator
 from datetime import datetime
+from itertools import chain
 
 from attrs import define, evolve, field
 
@@ -45,25 +47,32 @@ class ExpiryReasons:
     ) -> str:
         """Return why a task has missed its deadline, given this worker's own record."""
         reason = self._rules.verdict(task.kind, limit).reason
-        is_unused = limit and not (self._grants.knows(limit) or self._rules.local_limit(task.kind))
+        own_record = evolve(own_record, held_back=self._kinds_to_blame(task, limit, reason))
+        workers = self._workers_that_could_run(task, own_record, lease_end)
+        return timing.why_late(task, self._pauses_to_blame(reason), workers)
+
+    def _kinds_to_blame(self, task: Task, limit: str, reason: WaitReason | None) -> tuple[str, ...]:
+        """Return the held-back kinds that may explain why this task is late."""
         if reason in LIMIT_REASONS:
-            held_back_kinds: tuple[str, ...] = (task.kind,)
-        elif is_unused:
-            # This worker hasn't used the task's limit key. That other keys of the same kind were
-            # full doesn't explain why this task is late.
-            held_back_kinds = ()
-        else:
-            held_back_kinds = self.held_back_kinds()
-        own_record = evolve(own_record, held_back=held_back_kinds)
+            return (task.kind,)
+        # If this worker hasn't used the task's limit key, only other keys of its kind were full.
+        is_unused = limit and not (self._grants.knows(limit) or self._rules.local_limit(task.kind))
+        return () if is_unused else self.held_back_kinds()
+
+    def _workers_that_could_run(
+        self, task: Task, own_record: WorkerRecord, lease_end: datetime
+    ) -> list[WorkerRecord]:
+        """Return this worker's record and those of its peers, all as live workers."""
         # The roster reads each record once, so only the fields that never change count.
         peers = timing.workers_alive_for(task, self._roster.records.values(), own_record.started_at)
-        other_records = (evolve(each, held_back=()) for each in peers)
-        records = (own_record, *other_records)
-        workers = [evolve(record, lease_expires_at=lease_end) for record in records]
+        records = [own_record, *(evolve(peer, held_back=()) for peer in peers)]
+        return [evolve(record, lease_expires_at=lease_end) for record in records]
+
+    def _pauses_to_blame(self, reason: WaitReason | None) -> Collection[str]:
+        if reason is WaitReason.PAUSED:
+            return [ALL_TASK_TYPES]
         # The queue of a type without a handler may be paused.
-        paused_queues = self._rules.paused_names if reason is WaitReason.NO_HANDLER else ()
-        paused_names = [ALL_TASK_TYPES] if reason is WaitReason.PAUSED else paused_queues
-        return timing.why_late(task, paused_names, workers)
+        return self._rules.paused_names if reason is WaitReason.NO_HANDLER else ()
 
     def held_back_kinds(self) -> tuple[str, ...]:
         """Return the kinds that have recently waited for a limit."""
@@ -72,15 +81,27 @@ class ExpiryReasons:
 
     def note_held_back_kinds(self) -> None:
         """Record which kinds wait for a limit."""
+        for kind in chain(
+            self._postponed_by_limit(), self._late_behind_limit(), self._blocked_heads()
+        ):
+            self._held_back_at[kind] = self._load.now
+
+    def _postponed_by_limit(self) -> Iterator[str]:
+        """Yield the kinds of the batches that are kept out of the ready queue for a limit."""
         for row in self._table.rows.values():
-            candidate = row.candidate
-            limit = candidate.limit
-            has_waited = (
-                row.lane is LATE and limit and self._grants.is_closed(limit, self._load.now)
-            )
-            if row.lane is WAITING or candidate.waits_for in LIMIT_REASONS or has_waited:
-                self._held_back_at[candidate.kind] = self._load.now
+            if row.lane is WAITING or row.candidate.waits_for in LIMIT_REASONS:
+                yield row.candidate.kind
+
+    def _late_behind_limit(self) -> Iterator[str]:
+        """Yield the kinds of the overdue batches whose shared limit is still full."""
+        for row in self._table.rows.values():
+            limit = row.candidate.limit
+            if row.lane is LATE and limit and self._grants.is_closed(limit, self._load.now):
+                yield row.candidate.kind
+
+    def _blocked_heads(self) -> Iterator[str]:
+        """Yield the kinds that are next in the ready queue, but that a free thread can't start."""
         if self._load.free_threads > 0:
             for head in self._queue.heads():
                 if self._rules.verdict(head.kind, head.limit).reason in LIMIT_REASONS:
-                    self._held_back_at[head.kind] = self._load.now
+                    yield head.kind

@@ -270,21 +270,30 @@ class Table:
 
         A burst waits for a rate limit only if it allows another task by `waits_until`.
         """
-        batches = (row.candidate for row in self.rows.values() if row.candidate.tasks)
-        due_batches = [each for each in batches if each.not_before <= now or each.waits_for]
+        due_batches = self._due_batches(now)
         put_off_batches = [each for each in due_batches if self._is_put_off(each, now, waits_until)]
-        cut_opening_times = (
+        has_work_in_memory = len(put_off_batches) < len(due_batches)
+        return BurstStatus(
+            must_go_on=self._has_work_beyond_cuts(waits_until) or has_work_in_memory,
+            put_off={each.entry.batch_id: each.tasks for each in put_off_batches},
+        )
+
+    def _due_batches(self, now: float) -> list[Candidate]:
+        """Return the batches in memory that are due, including those that have to wait."""
+        batches = (row.candidate for row in self.rows.values() if row.candidate.tasks)
+        return [each for each in batches if each.not_before <= now or each.waits_for]
+
+    def _has_work_beyond_cuts(self, waits_until: float) -> bool:
+        """Return whether batches that didn't fit into memory may start by `waits_until`."""
+        opening_times = (
             lane.refill_needed_at if lane_key is WAITING else self._opens_at(lane_key)
             for lane_key, lane in self.lanes.items()
             if lane.cuts
         )
-        is_cut_worth_waiting_for = any(at <= waits_until for at in cut_opening_times)
-        return BurstStatus(
-            must_go_on=len(put_off_batches) < len(due_batches) or is_cut_worth_waiting_for,
-            put_off={each.entry.batch_id: each.tasks for each in put_off_batches},
-        )
+        return any(opens_at <= waits_until for opens_at in opening_times)
 
     def _is_put_off(self, candidate: Candidate, now: float, waits_until: float) -> bool:
+        """Return whether a limit holds a batch back for longer than a burst waits."""
         waits_for_limit = candidate.waits_for in LIMIT_REASONS
         opens_at = candidate.not_before if waits_for_limit else self._opens_at(candidate)
         return waits_until < opens_at and now < candidate.deadline

@@ -18,18 +18,16 @@ from operator import attrgetter
 from attrs import define, field
 
 from buquet.core.model import Task
-from buquet.worker.jobs import HEAD_START_SECONDS, is_on_last_attempt, is_suspect
+from buquet.worker.jobs import is_on_last_attempt, is_suspect
 from buquet.worker.messages import WaitReason
 from buquet.worker.scheduler.backlog.lanes import LATE
 from buquet.worker.scheduler.backlog.ready_queue import ReadyQueue
 from buquet.worker.scheduler.backlog.table import Table
+from buquet.worker.scheduler.choosing.head_start import MAX_HEAD_START_SECONDS, HeadStart
 from buquet.worker.scheduler.finding.scans import Scans
 from buquet.worker.scheduler.limits.rules import DEADLINE_RISK_MARGIN_SECONDS, Rules, deadline_of
 from buquet.worker.scheduler.limits.suspects import HOLD_SECONDS, seconds_until
 from buquet.worker.scheduler.load import Load
-
-MAX_HEAD_START_SECONDS = 60.0
-"""Without a bound, an innocent suspect would wait for all of a long backlog with deadlines."""
 
 LONG_TASK_SECONDS = 60.0
 """A last attempt doesn't wait for a task that has run this long. That task may take hours, and all
@@ -50,13 +48,10 @@ class CrashWaits:
     _queue: ReadyQueue
     _rules: Rules
     _scans: Scans
-    _is_one_crash_enough: bool = field(default=False, init=False)
+    head_start: HeadStart
+    _holds_recovered_tasks: bool = field(default=False, init=False)
     """Whether the head start also holds back the tasks that have been through only one crash."""
     _has_listed_index: bool = field(default=False, init=False)
-    _begun_at: float = field(default=-math.inf, init=False)
-    """When the head start began. Unlike its end, this is in epoch seconds."""
-    _head_start_until: float = field(default=-math.inf, init=False)
-    _latest_head_start_end: float = field(default=-math.inf, init=False)
     _retries_due_at: float = field(default=-math.inf, init=False)
 
     @property
@@ -93,11 +88,15 @@ class CrashWaits:
             return suspects.seconds_to_wait(now) or self._seconds_for_others(task)
         if task.expires_at is None and now < suspects.requires_deadline_until:
             return seconds_until(suspects.requires_deadline_until, now)
+        return self._seconds_for_recovered_task(task)
+
+    def _seconds_for_recovered_task(self, task: Task) -> float:
+        """Return how long a burst holds back a task that has been through only one crash."""
         # Until `index_listed` has decided, a recovered task's whole batch waits with it.
-        is_held = self._is_one_crash_enough and (task.lost_count or not self._has_listed_index)
+        is_held = self._holds_recovered_tasks and (task.lost_count or not self._has_listed_index)
         # A task with a near deadline goes first, since it wouldn't outlast another crash.
         if is_held and self._can_spare(task, MAX_HEAD_START_SECONDS):
-            return seconds_until(self._head_start_until, now)
+            return self.head_start.seconds_to_wait()
         return 0
 
     def _seconds_for_others(self, suspect: Task) -> float:
@@ -109,7 +108,7 @@ class CrashWaits:
         # A shutdown has interrupted it. With `max_time`, it may need all of this run to finish.
         if suspect.history[-1].event == "released":
             return 0
-        return seconds_until(self._head_start_until, self._rules.monotonic)
+        return self.head_start.seconds_to_wait()
 
     def _needs_room(self, task: Task) -> bool:
         """Return whether this is a suspect's last attempt, which waits for running tasks."""
@@ -124,40 +123,30 @@ class CrashWaits:
     def _can_spare(self, task: Task, seconds: float) -> bool:
         return deadline_of(task) > self._load.now + seconds
 
-    # --- the head start
+    # --- bursts
 
-    def begin_head_start(self, seconds_left: float, *, is_burst: bool) -> None:
-        """Begin the head start of a run that has `seconds_left` until its `max_time`."""
-        now = self._rules.monotonic
-        # Nothing replaces a crashed burst until cron's next run, so tasks would expire.
-        self._is_one_crash_enough = is_burst
-        self._begun_at = self._load.now
-        # If short runs spent all their time on the head start, no suspect would ever start.
-        self._latest_head_start_end = now + min(MAX_HEAD_START_SECONDS, seconds_left / 2)
-        self._head_start_until = min(now + HEAD_START_SECONDS, self._latest_head_start_end)
+    def hold_recovered_tasks(self) -> None:
+        """Make the head start also hold back the tasks that have been through only one crash.
 
-    def deadline_task_ran(self, task: Task, started_at: float, seconds: float) -> None:
-        """Extend the head start, since more tasks with deadlines may have piled up before it."""
-        if started_at < self._head_start_until and task.available_at.timestamp() <= self._begun_at:
-            until = started_at + seconds + HEAD_START_SECONDS
-            self._head_start_until = min(until, self._latest_head_start_end)
+        Nothing replaces a crashed burst until cron's next run, so other tasks would expire.
+        """
+        self._holds_recovered_tasks = True
 
     def index_listed(self) -> None:
         """Let the tasks that have been through one crash go first, if no other task can expire."""
         self._has_listed_index = True
-        if not self._is_one_crash_enough:
+        if not self._holds_recovered_tasks:
             return
         batches = (row.candidate for row in self._table.rows.values() if row.lane is not LATE)
         if not any(batch.entry.expires and not batch.is_recovered for batch in batches):
-            self._is_one_crash_enough = False
+            self._holds_recovered_tasks = False
         self._check_postponed_batches()
 
     def burst_idle(self) -> None:
         """End the head start of a burst whose threads are idle, unless other tasks are left."""
-        is_over = self._rules.monotonic >= self._head_start_until
-        if is_over or self._scans.is_listing or self._queue.heads():
+        if self.head_start.is_over or self._scans.is_listing or self._queue.heads():
             return
-        self._head_start_until = -math.inf
+        self.head_start.end()
         self._check_postponed_batches()
 
     def _check_postponed_batches(self) -> None:

@@ -276,7 +276,7 @@ class Reservations:
         """Record that an attempt is over or won't start. After a suspect, others may start."""
         self._rules.end_attempt(claim.task)
         if claim.task.expires_at and claim.started_at is not None:
-            self._crash_waits.deadline_task_ran(claim.task, claim.started_at, seconds)
+            self._crash_waits.head_start.deadline_task_ran(claim.task, claim.started_at, seconds)
         self._quota.count_time(seconds, is_old=claim.is_old)
         has_tenants = claim.tenant or self._round_robin.heaps
         if has_tenants and claim.started_at is not None:

@@ -268,16 +268,25 @@ class Scans:
         entry = keys.parse_entry(listed.key)
         if entry is None or (entry.expires and self._overdue.contains(entry)):
             return None
-        if entry.due <= now or _only_seems_delayed(entry, listed, now):
-            return entry
-        # If every worker kept a delayed entry, all would race for it at the moment it is due.
-        is_for_others = self._is_remote and not self._roster.owns(entry)
-        if is_for_others:
+        is_due = entry.due <= now or _only_seems_delayed(entry, listed, now)
+        return entry if is_due or self._admit_delayed(entry, listed, now) else None
+
+    def _admit_delayed(self, entry: Entry, listed: Listed, now: float) -> bool:
+        """Return whether to keep an entry that isn't due yet. If not, plan a poll to find it."""
+        if self._is_for_peer(entry):
             self.newest_left_at = max(self.newest_left_at, listed.modified.timestamp())
-        if is_for_others or entry.due > now + self._poll_max or len(self._table.rows) > 2 * PAGE:
-            self.ensure_poll_before(entry.due)
-            return None
-        return entry
+        elif self._has_room_for_delayed(entry, now):
+            return True
+        self.ensure_poll_before(entry.due)
+        return False
+
+    def _is_for_peer(self, entry: Entry) -> bool:
+        # If every worker kept a delayed entry, all would race for it at the moment it is due.
+        return self._is_remote and not self._roster.owns(entry)
+
+    def _has_room_for_delayed(self, entry: Entry, now: float) -> bool:
+        """Return whether an entry falls due before the next poll, and the table is small."""
+        return entry.due <= now + self._poll_max and len(self._table.rows) <= 2 * PAGE
 
     def _advance_to_next_page(self, scan: _Scan, page: Sequence[Listed]) -> None:
         if scan.lanes and WAITING not in scan.lanes:  # that lane spans the whole index
