@@ -12,7 +12,7 @@ from buquet.client.capture import Captured
 from buquet.client.queue import Queue
 from buquet.contrib.sqlalchemy_table import SqlAlchemyTable, declare_table
 from buquet.errors import StoreUnavailable, SubmitUnclear
-from buquet.outbox import rows
+from buquet.outbox import rows, tenants
 from buquet.outbox.backlog import Backlog, due_rows
 from buquet.outbox.commit import OutboxCall, call_for_row
 from buquet.outbox.relay import Loggers, Relay
@@ -76,10 +76,14 @@ class Outbox:
         if not (isinstance(engine, Engine | Connection) and isinstance(queue, Queue)):
             raise TypeError(f"forward takes an Engine and a Queue, not {engine!r} and {queue!r}.")
         relay = relay_of(SqlAlchemyTable(self.table, engine), queue)
+        backlog = Backlog(queue, [relay])
         try:
-            return sum(Backlog(queue, [relay]).submit_in_rounds(relay, due_rows(relay.table)))
+            count = sum(backlog.submit_in_rounds(relay, due_rows(relay.table)))
         except SubmitUnclear as error:  # the row's receipt makes it safe to try again
             raise StoreUnavailable(f"Tasks stay in the outbox: {error.cause}") from error
+        if not tenants.belongs_to_tenant(relay.table):  # or the caller goes through the tenants
+            backlog.log_unread_rows(relay)
+        return count
 
 
 def require_outbox(outbox: object) -> None:
@@ -91,14 +95,16 @@ def require_outbox(outbox: object) -> None:
 def add_to_outbox(outbox: Outbox, session: Session, queue: Queue, call: Captured) -> OutboxCall:
     """Write a task to the outbox, and return the call that submits its row."""
     now = queue.store.clock.now()  # the store's own time may take a request
-    values, _receipt = rows.encode(call.item, now)
+    values, receipt = rows.encode(call.item, now)
     bind = bind_of(outbox, session)
     table = SqlAlchemyTable(outbox.table, bind)
     # `session.execute` could flush objects that the caller hasn't finished filling in.
     connection = session.connection(bind_arguments={"bind": bind})
     row_id = table.insert(connection, {**values, "backend": BACKEND})
     relay = relay_of(table, queue)
-    return call_for_row(relay, call, row_id=row_id, backend=BACKEND, connection=session)
+    return call_for_row(
+        relay, call, row_id=row_id, receipt=receipt, backend=BACKEND, connection=session
+    )
 
 
 def bind_of(outbox: Outbox, session: Session) -> Engine | Connection:
@@ -108,4 +114,5 @@ def bind_of(outbox: Outbox, session: Session) -> Engine | Connection:
 
 def relay_of(table: SqlAlchemyTable, queue: Queue) -> Relay:
     """Return the relay from an outbox table to a queue."""
+    logger.disabled = False  # Alembic's env.py disables it, which would hide stranded tasks
     return Relay(table=table, loggers=Loggers(logger, logger, logger), queue_of=lambda _: queue)

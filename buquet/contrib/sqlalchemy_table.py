@@ -70,12 +70,19 @@ class SqlAlchemyTable(Table):
 
     sql_shell = "your database's shell"
     sweep_command = f"{hints.FLASK_PROGRAM} sweep"
+    tenant_advice = (
+        "If each tenant has a schema, keep one outbox for all of them, with "
+        'Outbox(MetaData(schema="public")).'
+    )
     errors = (SQLAlchemyError, MissingOutboxTable)
+    missing_error = MissingOutboxTable
 
     def __init__(self, table: sa.Table, bind: Engine | Connection) -> None:
         self._table = table
         self._bind = bind
         self.database = bind.engine.url.database or bind.engine.name
+        translations = bind.get_execution_options().get("schema_translate_map") or {}
+        self.schema = translations.get(table.schema, table.schema)
         # On a shared connection, a poll would commit whatever another thread has written so far.
         self.can_poll = not self.needs_callers_thread()
 
@@ -109,6 +116,15 @@ class SqlAlchemyTable(Table):
 
     def delete(self, row_id: int) -> bool:
         return self._change(self._table.delete().where(self.where(id=row_id)))
+
+    def query_postgresql(self, sql: str) -> list[Any]:
+        if self._bind.dialect.name != "postgresql":
+            return []
+        with self._connected() as connection:
+            return list(connection.exec_driver_sql(sql))
+
+    def is_translated(self) -> bool:
+        return self.schema not in (self._table.schema, self._bind.dialect.default_schema_name)
 
     def now(self) -> datetime:
         return _clock.now().replace(tzinfo=None)  # in UTC, since only PostgreSQL has time zones
@@ -153,7 +169,7 @@ class SqlAlchemyTable(Table):
             raise MissingOutboxTable(
                 f"Database {self.database!r} has no table {self._table.fullname}. Create it with a "
                 "migration (in Flask: flask db migrate, then flask db upgrade), or call "
-                "outbox.table.create(engine)."
+                f"outbox.table.create(engine). {self.tenant_advice}"
             ) from error
 
 

@@ -21,13 +21,14 @@ from buquet.client.queue import Queue
 from buquet.clock import SystemClock
 from buquet.concurrency.threads import new_thread
 from buquet.core import texts
-from buquet.outbox import threads
+from buquet.outbox import tenants, threads
 from buquet.outbox.relay import Relay
 from buquet.outbox.rows import Row, dependencies
 from buquet.outbox.table import Condition, Table
 from buquet.store.names import url_of
 
 POLL_SECONDS = 5.0
+TENANT_CHECK_SECONDS = 60.0
 ROWS_SUBMITTED_TOGETHER = 16
 ROWS_PER_PAGE = 500
 """How many row ids one query reads. The rows themselves are read singly: inputs may be large."""
@@ -63,7 +64,7 @@ class Backlog:
         self._relays = [] if url_of(queue.store) == "memory:" else relays
         self._failing_databases: set[str] = set()
 
-    def relay(self, *, retry_now: bool = False) -> None:
+    def relay(self, *, retry_now: bool = False, checks_tenants: bool = True) -> None:
         """Submit the outbox rows that are new or due for a retry.
 
         With `retry_now`, also retry failed rows whose retry is planned for later.
@@ -73,9 +74,23 @@ class Backlog:
         while True:
             submitted = sum(self._relay_database(relay, wanted(relay.table)) for relay in relays)
             if not submitted or len(relays) == 1:
-                return
+                break
             # Go round again, since a row may depend on one in a later database.
             wanted = _new_rows
+        if checks_tenants:
+            for relay in self._relays:
+                self.log_unread_rows(relay)
+
+    def log_unread_rows(self, relay: Relay) -> bool:
+        """Log an error if rows wait in a tenant's outbox, and return whether there are any."""
+        table = relay.table
+        unread = ""
+        if table.database not in self._failing_databases:
+            with suppress(Exception):  # relaying reports a database that fails
+                unread = threads.start_query(table, partial(tenants.describe_unread_rows, table))()
+        if unread:
+            relay.loggers.backlog.error("%s", unread)
+        return bool(unread)
 
     def _relays_with_rows(self) -> list[Relay]:
         """Return the relays that have rows. Query in parallel, and skip databases that hang."""
@@ -170,9 +185,13 @@ class Backlog:
                 poller.join(1 / len(pollers))  # a relay is safe to abandon at any point
 
     def _poll(self, relay: Relay) -> None:
+        check_at = _clock.monotonic() + TENANT_CHECK_SECONDS
         while not self.stopping.is_set():
             with suppress(*relay.table.errors), relay.table.polling():
                 self._relay_database(relay, due_rows(relay.table))
+            if _clock.monotonic() >= check_at:
+                is_logged = self.log_unread_rows(relay)
+                check_at = math.inf if is_logged else _clock.monotonic() + TENANT_CHECK_SECONDS
             self.stopping.wait(POLL_SECONDS)
 
 

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Iterator
 from concurrent.futures import wait
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
+from functools import partial
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
@@ -17,8 +17,8 @@ from buquet.client.queue import Queue
 from buquet.client.submit import slow_loops, unique
 from buquet.clock import SystemClock
 from buquet.core.transitions import Facts
-from buquet.errors import StoreUnavailable
-from buquet.outbox import threads
+from buquet.errors import DamagedObject, StoreError, StoreUnavailable
+from buquet.outbox import receipts, tenants, threads
 from buquet.outbox.relay import Relay
 from buquet.outbox.rows import Row
 from buquet.store.names import url_of
@@ -38,6 +38,7 @@ def call_for_row(
     call: Captured,
     *,
     row_id: int,
+    receipt: str,
     backend: str,
     connection: object,
     raises: bool = False,
@@ -59,6 +60,7 @@ def call_for_row(
         backend=backend,
         batch_id=unique.key_of(call.item).batch_id,
         row_id=row_id,
+        receipt=receipt,
         raises=raises,
     )
 
@@ -76,6 +78,7 @@ class OutboxCall:
     _backend: str
     _batch_id: str
     _row_id: int
+    _receipt: str
     _raises: bool
 
     def store(self) -> None:
@@ -120,9 +123,33 @@ class OutboxCall:
         waiting = table.where(backend=self._backend, batch_id=self._batch_id, error="")
         # In a test's transaction, rows whose calls were not stored count as uncommitted.
         first = self._row_id if table.is_in_transaction() else 0
-        for row_id in table.ids(waiting & table.where(id__gte=first, id__lte=self._row_id)):
+        ids = table.ids(waiting & table.where(id__gte=first, id__lte=self._row_id))
+        if self._row_id not in ids:
+            self._log_if_out_of_reach()
+        for row_id in ids:
             if row := table.get(waiting, row_id):
                 yield row
+
+    def _log_if_out_of_reach(self) -> None:
+        """Log an error, unless the row is missing because another process has dealt with it."""
+        table = self._relay.table
+        if table.ids(table.where(id=self._row_id, batch_id=self._batch_id)):
+            return  # it was refused, which that process has logged
+        ledger = self._relay.queue_of(self._backend).ledger
+        is_stored = partial(receipts.may_be_stored, ledger, self._batch_id, self._receipt)
+        try:
+            if self._transaction.start(is_stored)():
+                return
+        except _OutOfTime:
+            raise
+        except (StoreError, DamagedObject):
+            pass  # a false alarm is better than losing the task in silence
+        self._relay.loggers.commit.error(
+            "Task %s was committed, but can't be found in the outbox that workers read or in the "
+            "queue, so it may never run. %s",
+            self.name,
+            table.tenant_advice,
+        )
 
     def _relay_with_time_limit(self) -> Relay:
         timeout = MAX_SUBMIT_WAIT_SECONDS / 2
@@ -138,7 +165,7 @@ class OutboxCall:
             if not self._relay.is_outage(error):
                 raise
             if self._backend not in self._transaction.abandoned_backends:
-                _log_left_rows(self._relay.loggers.commit, error)
+                _log_left_rows(self._relay, error)
             self._transaction.abandoned_backends.add(self._backend)
 
 
@@ -188,8 +215,21 @@ class _Transaction:
         return now
 
 
-def _log_left_rows(logger: logging.Logger, error: Exception) -> None:
-    if isinstance(error, _OutOfTime):
+def _log_left_rows(relay: Relay, error: Exception) -> None:
+    logger = relay.loggers.commit
+    table = relay.table
+    is_out_of_reach = isinstance(error, table.missing_error)
+    if not isinstance(error, table.errors):  # or the caller would wait for the database again
+        with suppress(*table.errors):
+            is_out_of_reach = tenants.belongs_to_tenant(table)
+    if is_out_of_reach:
+        logger.error(
+            "Tasks stay in an outbox that your workers may not read, so they may never run. %s "
+            "The commit could not submit them: %s",
+            table.tenant_advice,
+            str(error).removesuffix(table.tenant_advice) or "It has too many tasks.",
+        )
+    elif isinstance(error, _OutOfTime):
         logger.info(
             "A commit has more tasks than it can submit in %g seconds. The rest stay in the "
             "outbox, for a worker or a sweep to submit.",

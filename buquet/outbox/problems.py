@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from datetime import timedelta
 from functools import partial
 
 from buquet.core import texts
-from buquet.outbox import threads
+from buquet.outbox import tenants, threads
 from buquet.outbox.rows import Row
-from buquet.outbox.table import TABLE_NAME, Table
+from buquet.outbox.table import ROW_OVERDUE_AFTER, TABLE_NAME, Table
 
-ROW_OVERDUE_AFTER = timedelta(minutes=1)
 MAX_ROWS_LISTED = 20
 """How many outbox rows with an error `doctor` lists per database."""
 
@@ -52,4 +50,6 @@ def _find_problems(table: Table, if_bypassed: str) -> list[str]:
             f"Database {table.database!r} has had {texts.count(count, 'row')} waiting for over a "
             f"minute. Start a worker, or run {table.sweep_command.format(backend=backend)}."
         )
+    if unread := tenants.describe_unread_rows(table):
+        problems.append(unread)
     return problems

@@ -33,6 +33,13 @@ class _UnknownIfAlreadyStored(Exception):
     """
 
 
+def may_be_stored(ledger: Ledger, batch_id: str, receipt: str) -> bool:
+    """Return whether a batch has a row's receipt, or so many that it may have dropped that one."""
+    batch = ledger.batch(batch_id)
+    receipts = batch.extra.get("receipts", []) if batch else []
+    return receipt in receipts or len(receipts) >= MAX_RECEIPTS_PER_BATCH
+
+
 class AtMostOnceSubmit:
     """Stores the task of one outbox row at most once.
 

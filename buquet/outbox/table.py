@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, nullcontext
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Any, TypeAlias, TypeVar
 
 from buquet.concurrency.threads import call_in_thread
@@ -15,6 +15,7 @@ from buquet.outbox.rows import Row
 T = TypeVar("T")
 
 TABLE_NAME = "buquet_outbox"
+ROW_OVERDUE_AFTER = timedelta(minutes=1)
 
 Condition: TypeAlias = Any
 """A framework's own SQL condition. You can combine conditions with `&`, `|` and `~`."""
@@ -33,8 +34,14 @@ class Table(ABC):
     """Where a message tells the user to run SQL."""
     sweep_command: str
     """What a message tells the user to run to submit rows. It may contain `{backend}`."""
+    tenant_advice: str
+    """How a message tells the user to give all tenants the same table."""
     errors: tuple[type[Exception], ...]
     """The exceptions that a query raises if the database fails."""
+    missing_error: type[Exception]
+    """The exception that a query raises if there is no such table."""
+    schema: str | None = None
+    """The schema that queries name, if any."""
     can_poll = True
     """Whether a background thread may query the table."""
 
@@ -62,6 +69,10 @@ class Table(ABC):
         """Delete a row, and return whether it was still there."""
 
     @abstractmethod
+    def query_postgresql(self, sql: str) -> list[Any]:
+        """Return the rows of a query. On any other database, run nothing and return no rows."""
+
+    @abstractmethod
     def now(self) -> datetime:
         """Return the current time, in the form that the table stores."""
 
@@ -72,6 +83,10 @@ class Table(ABC):
     @abstractmethod
     def needs_callers_thread(self) -> bool:
         """Return whether a query in another thread might not see the same rows."""
+
+    def is_translated(self) -> bool:
+        """Return whether the framework sends the table's queries to another schema."""
+        return False
 
     def is_bypassed(self) -> bool:
         """Return whether the framework submits directly because the table doesn't exist."""

@@ -3,10 +3,11 @@
 `django/test_outbox.py` covers the rules that both frameworks share in more depth.
 """
 
+import logging
 import os
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from datetime import datetime, timedelta
 from unittest.mock import Mock, patch
 
@@ -26,6 +27,7 @@ from buquet.contrib.flask import Buquet
 from buquet.contrib.sqlalchemy import Outbox, submit_on_commit
 from buquet.contrib.sqlalchemy_table import SqlAlchemyTable
 from buquet.outbox import backlog, commit, threads
+from buquet.outbox.receipts import MAX_RECEIPTS_PER_BATCH
 from tests.support.helpers import wait_until
 from tests.support.mariadb import running_mariadb
 from tests.support.postgres import postgres_server
@@ -33,6 +35,8 @@ from tests.support.postgres import postgres_server
 DEBOUNCE = {"unique": "key", "on_conflict": "debounce"}
 LONG_AGO = datetime.fromisoformat("2020-01-01")
 ON_SQLITE = pytest.mark.parametrize("database", ["sqlite"], indirect=True)
+ON_POSTGRES = pytest.mark.parametrize("database", ["postgres"], indirect=True)
+SHARED_SCHEMA = 'MetaData(schema="public")'
 POOL_OF_ONE = {"poolclass": sa.pool.QueuePool, "pool_size": 1, "max_overflow": 0}
 
 
@@ -467,6 +471,141 @@ def test_ten_times_the_rows_take_ten_times_the_reads(site, monkeypatch):
             assert site.forward() == size
 
     assert counts[1] <= 10 * counts[0]
+
+
+# --- a schema for each tenant
+
+
+@pytest.fixture
+def tenant_site(site):
+    """A site whose tenant `acme` has a copy of each table."""
+    site.execute(sa.text("CREATE SCHEMA acme"))
+    site.db.metadata.create_all(site.engine.execution_options(**translating_to("acme")))
+    yield site
+    site.session.remove()
+    site.execute(sa.text(f"DROP SCHEMA acme {'CASCADE' * (site.engine.name == 'postgresql')}"))
+
+
+def translating_to(schema):
+    return {"schema_translate_map": {None: schema}}
+
+
+def commit_as_tenant(site, way, schema="acme", *, outbox=None, **options):
+    engine = site.engine.execution_options(**translating_to(schema) if way == "engine" else {})
+    set_path = f"SET LOCAL search_path = {schema}, public"
+    if way == "listener":
+        sa.event.listen(engine, "begin", lambda connection: connection.exec_driver_sql(set_path))
+    with Session(engine) as session:
+        if way == "connection":
+            session.connection(execution_options=translating_to(schema))
+        elif way == "search_path":
+            session.execute(sa.text(set_path))
+        call = site.job.using(**options).prepare(1)
+        submit_on_commit(call, session=session, queue=site.queue, outbox=outbox or site.outbox)
+        session.commit()
+
+
+@ON_POSTGRES
+@pytest.mark.parametrize("way", ["connection", "search_path"])
+@pytest.mark.parametrize("state", ["usual", "key in use", "store down", "no shared table"])
+def test_a_row_in_a_tenants_outbox_is_logged_as_an_error(tenant_site, caplog, way, state):
+    site = tenant_site
+    options = DEBOUNCE if state == "key in use" else {}
+    site.commit(0, **options)
+    if state == "no shared table":
+        site.outbox.table.drop(site.engine)
+    logging.getLogger("buquet.contrib.sqlalchemy").disabled = True  # as Alembic leaves it
+
+    with site.store_down() if state == "store down" else nullcontext():
+        commit_as_tenant(site, way, **options)
+
+    [error] = logged(caplog, "ERROR")
+    assert SHARED_SCHEMA in error
+    assert site.stored() == [0]
+
+
+@pytest.mark.parametrize(
+    ("database", "way"),
+    [("postgres", "engine"), ("postgres", "listener"), ("mariadb", "engine")],
+    indirect=["database"],
+)
+def test_a_tenants_own_engine_works_until_an_outage_leaves_a_row(tenant_site, caplog, way):
+    commit_as_tenant(tenant_site, way)
+    assert (tenant_site.stored(), logged(caplog, "ERROR")) == ([1], [])
+
+    with tenant_site.store_down():
+        commit_as_tenant(tenant_site, way)
+
+    [error] = logged(caplog, "ERROR")
+    assert SHARED_SCHEMA in error
+
+
+@ON_POSTGRES
+def test_a_tenant_without_the_table_is_told_to_share_one(site):
+    with pytest.raises(ConfigurationError) as raised:
+        commit_as_tenant(site, "connection")
+
+    assert SHARED_SCHEMA in str(raised.value)
+
+
+@ON_POSTGRES
+@pytest.mark.parametrize("way", ["connection", "search_path", "engine", "listener"])
+@pytest.mark.parametrize("how", ["named schema", "leads to public"])
+def test_tenants_can_share_one_outbox(tenant_site, caplog, way, how):
+    site = tenant_site
+    schema = "acme" if how == "named schema" else "public"
+    outbox = Outbox(sa.MetaData(schema="public")) if how == "named schema" else site.outbox
+
+    commit_as_tenant(site, way, schema, outbox=outbox)
+    with site.store_down():
+        commit_as_tenant(site, way, schema, outbox=outbox)
+
+    assert (outbox.forward(site.engine, site.queue), site.stored()) == (1, [1, 1])
+    assert logged(caplog, "ERROR") == []
+
+
+@ON_POSTGRES
+@pytest.mark.parametrize("reader", ["sweep", "forward", "worker"])
+def test_rows_that_a_crash_left_in_a_tenants_outbox_are_reported(
+    tenant_site, caplog, monkeypatch, reader
+):
+    site = tenant_site
+    monkeypatch.setattr(backlog, "TENANT_CHECK_SECONDS", 0)
+    with patch.object(commit.OutboxCall, "store"):
+        commit_as_tenant(site, "engine")
+    assert "acme" not in command(site.app, "doctor")
+    site.execute(sa.text("UPDATE acme.buquet_outbox SET created_at = '2020-01-01'"))
+
+    if reader == "worker":
+        worker = site.worker()
+        worker.start()
+        try:
+            wait_until(lambda: logged(caplog, "ERROR"))
+        finally:
+            worker.stop(wait=True)
+    elif reader == "sweep":
+        command(site.app, "sweep")
+    else:
+        site.forward()
+
+    [error] = logged(caplog, "ERROR")
+    assert "acme.buquet_outbox" in error
+    assert SHARED_SCHEMA in error
+    assert error in command(site.app, "doctor")
+
+
+@ON_SQLITE
+@pytest.mark.parametrize("later_calls", [0, MAX_RECEIPTS_PER_BATCH])
+def test_a_row_that_another_process_forwards_first_is_no_error(site, caplog, later_calls):
+    with patch.object(commit.OutboxCall, "store", autospec=True) as store:
+        site.commit(0, **DEBOUNCE)
+    site.forward()
+    for _ in range(later_calls):
+        site.commit(0, **DEBOUNCE)
+
+    store.call_args.args[0].store()
+
+    assert (site.stored(), logged(caplog, "ERROR")) == ([0], [])
 
 
 # --- refusals and set-up

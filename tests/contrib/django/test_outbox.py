@@ -10,7 +10,7 @@ import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from datetime import timedelta
 from itertools import count
 from unittest.mock import Mock, patch
@@ -285,6 +285,26 @@ def test_inside_a_tenant_the_row_is_written(site, monkeypatch, caplog):
         sweep()
 
     assert inputs() == [1]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("database", ["postgres"], indirect=True)
+@pytest.mark.parametrize("scope", ["LOCAL", "SESSION"])
+def test_a_row_left_in_a_tenants_schema_is_logged_as_an_error(site, caplog, scope):
+    with connections[site.database].cursor() as cursor, ExitStack() as stack:
+        cursor.execute("CREATE SCHEMA acme")
+        stack.callback(cursor.execute, "DROP SCHEMA acme CASCADE")
+        cursor.execute("CREATE TABLE acme.buquet_outbox (LIKE buquet_outbox INCLUDING ALL)")
+        with store_down() if scope == "SESSION" else nullcontext(), site.atomic():
+            cursor.execute(f"SET {scope} search_path = acme, public")
+            site.submit(1)
+        cursor.execute("UPDATE acme.buquet_outbox SET created_at = '2020-01-01'")
+        cursor.execute("RESET search_path")
+        sweep()
+
+    of_commit, of_sweep = logged(caplog, "ERROR")
+    assert "only in the shared schema" in of_commit
+    assert "acme.buquet_outbox" in of_sweep
 
 
 class Refusing:

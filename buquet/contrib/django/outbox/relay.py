@@ -36,11 +36,12 @@ def add_to_outbox(database: str, backend: str, call: Captured) -> OutboxCall:
     """Write a task to the outbox, and return the call that submits its row."""
     connection = connections[database]
     now = get_queue(backend).store.clock.now()  # the store's own time may take a request
-    row_id = table.write(database, backend, call.item, now)
+    row_id, receipt = table.write(database, backend, call.item, now)
     return call_for_row(
         relay_of(database),
         call,
         row_id=row_id,
+        receipt=receipt,
         backend=backend,
         connection=connection,
         raises=not connection.in_atomic_block,

@@ -14,7 +14,15 @@ from typing import Any, TypeVar, cast
 
 from django.apps import apps
 from django.conf import settings
-from django.db import DatabaseError, Error, OperationalError, connections, router, transaction
+from django.db import (
+    DatabaseError,
+    Error,
+    OperationalError,
+    ProgrammingError,
+    connections,
+    router,
+    transaction,
+)
 from django.db.models import Count, Q
 from django.utils import timezone
 
@@ -100,21 +108,23 @@ def rows(database: str) -> Any:
     return apps.get_model(APP_LABEL, "Row").objects.using(database).order_by("pk")
 
 
-def write(database: str, backend: str, item: Item, now: datetime) -> int:
-    """Save a task as an outbox row, and return the row's id."""
+def write(database: str, backend: str, item: Item, now: datetime) -> tuple[int, str]:
+    """Save a task as an outbox row, and return the row's id and receipt."""
     values, receipt = encode(item, now)
     row = rows(database).model(created_at=timezone.now(), backend=backend, **values)
     rows(database).bulk_create([row])
     if not row.pk:  # MySQL does not return the primary key
         row = rows(database).get(batch_id=row.batch_id, call__contains=receipt)
-    return int(row.pk)
+    return int(row.pk), receipt
 
 
 class DjangoTable(Table):
     """The outbox table of one of a site's databases. Its changes send no model signals."""
 
     sweep_command = "manage.py buquet sweep --backend {backend}"
+    tenant_advice = f"If each tenant has a schema, keep {TABLE_NAME} only in the shared schema."
     errors = (Error,)
+    missing_error = ProgrammingError
 
     def __init__(self, database: str) -> None:
         self.database = database
@@ -137,6 +147,13 @@ class DjangoTable(Table):
         with connections[self.database].cursor() as cursor:
             cursor.execute(f"DELETE FROM {TABLE_NAME} WHERE id = %s", [row_id])  # noqa: S608 -- a constant
             return bool(cursor.rowcount)
+
+    def query_postgresql(self, sql: str) -> list[Any]:
+        if connections[self.database].vendor != "postgresql":
+            return []
+        with connections[self.database].cursor() as cursor:
+            cursor.execute(sql)
+            return list(cursor.fetchall())
 
     def now(self) -> datetime:
         return cast(datetime, timezone.now())
