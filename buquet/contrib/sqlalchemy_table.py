@@ -111,6 +111,11 @@ class SqlAlchemyTable(Table):
         with self._connected() as connection:
             return {row[0]: row[1] for row in connection.execute(query)}
 
+    def still_has(self, row_id: int) -> bool:
+        query = sa.select(self._table.c.id).where(self.where(id=row_id)).with_for_update()
+        with self._connected() as connection:
+            return connection.execute(query).first() is not None
+
     def update(self, condition: Condition, **values: Any) -> bool:
         return self._change(self._table.update().where(condition).values(values))
 

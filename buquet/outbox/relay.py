@@ -128,7 +128,6 @@ class Relay:
         Return None if the row has been deleted meanwhile, or if a task that it depends on is still
         in an outbox.
         """
-        this = self.table.where(id=row.id)
         missed = set()
         while True:
             try:
@@ -140,7 +139,7 @@ class Relay:
                 if self._is_still_in_outbox(error.task_id):
                     return None
                 missed.add(error.task_id)  # another relay may have just stored it
-            if not self.table.update(this, name=row.name):  # a read could come from a stale replica
+            if not self.table.still_has(row.id):
                 return None
             submit = self.start(delivery.submit)
 

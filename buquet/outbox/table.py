@@ -61,8 +61,12 @@ class Table(ABC):
         """Return how many rows of each backend match."""
 
     @abstractmethod
+    def still_has(self, row_id: int) -> bool:
+        """Return whether a row exists, with a locking read, which a stale replica can't answer."""
+
+    @abstractmethod
     def update(self, condition: Condition, **values: Any) -> bool:
-        """Change a row, and return whether it matched."""
+        """Change a row, and return whether it matched. MySQL may count it only if it changes."""
 
     @abstractmethod
     def delete(self, row_id: int) -> bool:

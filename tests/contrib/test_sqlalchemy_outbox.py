@@ -473,6 +473,20 @@ def test_ten_times_the_rows_take_ten_times_the_reads(site, monkeypatch):
     assert counts[1] <= 10 * counts[0]
 
 
+@pytest.mark.parametrize("database", ["mariadb"], indirect=True)
+def test_a_unique_key_keeps_working_if_mysql_counts_only_changed_rows(new_site, database):
+    import pymysql
+
+    path = sa.engine.make_url(database).query["unix_socket"]
+    options = {"creator": lambda: pymysql.connect(unix_socket=path, database="site")}
+    site = new_site(SQLALCHEMY_ENGINE_OPTIONS=POOL_OF_ONE | options)
+
+    for value in range(MAX_RECEIPTS_PER_BATCH + 1):
+        site.commit(value, **DEBOUNCE)
+
+    assert (site.rows(), site.stored()) == ([], [MAX_RECEIPTS_PER_BATCH])
+
+
 # --- a schema for each tenant
 
 

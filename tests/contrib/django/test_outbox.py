@@ -307,6 +307,19 @@ def test_a_row_left_in_a_tenants_schema_is_logged_as_an_error(site, caplog, scop
     assert "acme.buquet_outbox" in of_sweep
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("database", ["mariadb"], indirect=True)
+def test_a_unique_key_keeps_working_if_mysql_counts_only_changed_rows(site):
+    connection = connections[site.database]
+    with patch.dict(connection.settings_dict, OPTIONS={"client_flag": 0}):
+        connection.close()
+        for number in range(MAX_RECEIPTS_PER_BATCH + 1):
+            site.submit(number, **DEBOUNCE)
+        connection.close()
+
+    assert (site.rows.count(), inputs()) == (0, [MAX_RECEIPTS_PER_BATCH])
+
+
 class Refusing:
     def allow_migrate(self, db, app_label, **_):
         return db == "default"

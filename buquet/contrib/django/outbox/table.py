@@ -140,6 +140,13 @@ class DjangoTable(Table):
         matching = rows(self.database).filter(condition)
         return dict(matching.order_by("backend").values_list("backend").annotate(Count("pk")))
 
+    def still_has(self, row_id: int) -> bool:
+        connection = connections[self.database]
+        lock = " FOR UPDATE" if connection.features.has_select_for_update else ""
+        with connection.cursor() as cursor:  # `select_for_update` would need a transaction
+            cursor.execute(f"SELECT id FROM {TABLE_NAME} WHERE id = %s{lock}", [row_id])  # noqa: S608 -- constants
+            return bool(cursor.fetchall())
+
     def update(self, condition: Condition, **values: Any) -> bool:
         return bool(rows(self.database).filter(condition).update(**values))
 
