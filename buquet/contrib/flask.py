@@ -172,7 +172,9 @@ class Buquet(Registry):
         if outbox is not None:
             from buquet.contrib.flask_outbox import AppOutbox  # noqa: PLC0415 -- it is optional
 
-            self._app_outboxes[app] = AppOutbox(outbox, sessions or ())
+            self._app_outboxes[app] = AppOutbox(
+                outbox, sessions or (), partial(self._context_of, ref(app))
+            )
         self._app_queues[app] = _AppQueueCache(app, sessions)
         app.extensions["buquet"] = self
         app.cli.add_command(_command)
@@ -282,6 +284,13 @@ class Buquet(Registry):
             return []
         with _app_context(ref(app), self._app_queues[app].sessions):
             return self._app_outboxes[app].relays(_db_of(app), queue)
+
+    def _context_of(self, reference: ReferenceType[Flask]) -> AbstractContextManager[object]:
+        """Return a context of an app, unless this thread has one."""
+        app = reference()
+        if app is None or (has_app_context() and _current_app() is app):
+            return nullcontext()
+        return _app_context(reference, self._app_queues[app].sessions)
 
     def _site_of(self, app: Flask, queue: Queue) -> Site:
         """Return what `flask buquet` needs to know about an app."""

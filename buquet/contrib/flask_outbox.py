@@ -7,13 +7,14 @@ from contextlib import suppress
 from typing import Any
 
 from attrs import frozen
+from sqlalchemy.engine import Engine
 from sqlalchemy.exc import UnboundExecutionError
 from sqlalchemy.orm import scoped_session
 
 from buquet.client.queue import Queue
 from buquet.contrib.sqlalchemy_outbox import Outbox, bind_of, logger, relay_of, require_outbox
 from buquet.contrib.sqlalchemy_sessions import has_writes_in_memory
-from buquet.contrib.sqlalchemy_table import SqlAlchemyTable
+from buquet.contrib.sqlalchemy_table import ContextFactory, SqlAlchemyTable
 from buquet.outbox import problems
 from buquet.outbox.relay import Relay
 
@@ -30,6 +31,8 @@ class AppOutbox:
 
     outbox: Outbox
     _sessions: Iterable[scoped_session[Any]]
+    _context: ContextFactory
+    """Provides the app's context in a thread that lacks it."""
 
     def __attrs_post_init__(self) -> None:
         require_outbox(self.outbox)
@@ -54,11 +57,15 @@ class AppOutbox:
 
     def _tables(self, db: Any) -> list[SqlAlchemyTable]:
         table = self.outbox.table
-        for bind_key, metadata in getattr(db, "metadatas", {}).items():
-            if metadata is table.metadata:
-                return [SqlAlchemyTable(table, db.engines[bind_key])]
-        binds = set() if db is None else {db.engine}
-        for scoped in self._sessions:
-            with scoped.session_factory() as session, suppress(UnboundExecutionError):
-                binds.add(bind_of(self.outbox, session))
-        return [SqlAlchemyTable(table, bind) for bind in binds]
+        metadatas = getattr(db, "metadatas", {})
+        binds = {db.engines[key] for key in metadatas if metadatas[key] is table.metadata}
+        if not binds:
+            binds = set() if db is None else {db.engine}
+            for scoped in self._sessions:
+                with scoped.session_factory() as session, suppress(UnboundExecutionError):
+                    binds.add(bind_of(self.outbox, session))
+        # A routing session may write to another engine. It may also need a request to choose one.
+        with suppress(Exception), db.session.session_factory() as session:
+            if isinstance(bind := bind_of(self.outbox, session), Engine):
+                binds.add(bind)
+        return [SqlAlchemyTable(table, bind, self._context) for bind in binds]

@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import logging
+import sys
+from contextlib import suppress
+from functools import partial
 
 from sqlalchemy import MetaData
 from sqlalchemy.engine import Connection, Engine
+from sqlalchemy.exc import UnboundExecutionError
 from sqlalchemy.orm import Session
 
 from buquet.client.capture import Captured
@@ -33,6 +37,9 @@ class Outbox:
     Flask-SQLAlchemy's other binds, use `Outbox(db.metadatas["name"])`. If your session has only
     `binds`, add `outbox.table` to them. If each tenant has a schema, keep one table for all of them
     with `Outbox(MetaData(schema="public"))`, and add that metadata to your migrations.
+
+    If your session overrides `get_bind`, the outbox uses the engine that it returns for an UPDATE
+    statement, so make sure that this is your primary database.
 
     With `Outbox(db.metadata)`, workers look only in that metadata's database. If your own sessions
     write rows to other databases, call `forward` for their engines.
@@ -109,7 +116,22 @@ def add_to_outbox(outbox: Outbox, session: Session, queue: Queue, call: Captured
 
 def bind_of(outbox: Outbox, session: Session) -> Engine | Connection:
     """Return the engine or connection through which a session writes to an outbox."""
-    return session.get_bind(mapper=None, clause=outbox.table.insert())
+    get_bind = partial(session.get_bind, mapper=None)
+    # The routing session in SQLAlchemy's manual takes an INSERT outside a flush for a read.
+    write = outbox.table.update()
+    if not (outbox.table.metadata.info.get("bind_key") and _has_flask_sqlalchemy_3_0()):
+        return get_bind(clause=write)
+    # That version finds the bind of a table, but gives any statement the default database.
+    with suppress(UnboundExecutionError):
+        if get_bind(clause=write) is not get_bind(clause=None):  # a routing session has chosen
+            return get_bind(clause=write)
+    return get_bind(clause=outbox.table)
+
+
+def _has_flask_sqlalchemy_3_0() -> bool:
+    module = sys.modules.get("flask_sqlalchemy")
+    # Since 3.1, `getattr` would warn that `__version__` is deprecated.
+    return module is not None and vars(module).get("__version__", "").startswith("3.0.")
 
 
 def relay_of(table: SqlAlchemyTable, queue: Queue) -> Relay:

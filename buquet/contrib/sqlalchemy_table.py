@@ -7,7 +7,7 @@ from __future__ import annotations
 import operator
 import re
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from datetime import datetime
 from typing import Any
 
@@ -20,6 +20,8 @@ from buquet.client import hints
 from buquet.clock import EPOCH, SystemClock
 from buquet.errors import ConfigurationError
 from buquet.outbox.table import TABLE_NAME, Condition, Table
+
+ContextFactory = Callable[[], AbstractContextManager[object]]
 
 _COMPARISON_BY_LOOKUP: dict[str, Callable[[Any, Any], Condition]] = {
     "": operator.eq,
@@ -66,7 +68,10 @@ def declare_table(metadata: sa.MetaData) -> sa.Table:
 
 
 class SqlAlchemyTable(Table):
-    """The outbox table of an engine, or of the connection that a session is bound to."""
+    """The outbox table of an engine, or of the connection that a session is bound to.
+
+    Each query runs inside `context()`, for the sake of the engine's listeners.
+    """
 
     sql_shell = "your database's shell"
     sweep_command = f"{hints.FLASK_PROGRAM} sweep"
@@ -77,7 +82,10 @@ class SqlAlchemyTable(Table):
     errors = (SQLAlchemyError, MissingOutboxTable)
     missing_error = MissingOutboxTable
 
-    def __init__(self, table: sa.Table, bind: Engine | Connection) -> None:
+    def __init__(
+        self, table: sa.Table, bind: Engine | Connection, context: ContextFactory = nullcontext
+    ) -> None:
+        self._context = context
         self._table = table
         self._bind = bind
         self.database = bind.engine.url.database or bind.engine.name
@@ -153,7 +161,7 @@ class SqlAlchemyTable(Table):
     @contextmanager
     def _connected(self) -> Iterator[Connection]:
         """Yield a connection for one statement. Holding it for longer could exhaust the pool."""
-        with self._explaining_missing_table(), ExitStack() as stack:
+        with self._context(), self._explaining_missing_table(), ExitStack() as stack:
             connection = self._bind
             if isinstance(connection, Engine):
                 connection = _without_strict_isolation(stack.enter_context(connection.connect()))

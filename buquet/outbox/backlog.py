@@ -8,6 +8,7 @@ that ignore claims, as those of version 0.3 do, are harmless.
 
 from __future__ import annotations
 
+import logging
 import math
 import threading
 from collections.abc import Iterator
@@ -45,6 +46,7 @@ class Backlog:
 
     Args:
         relays: a relay for each database.
+        is_drain: whether this serves `drain`, whose test may have no access to a database.
         ends_at: from when it submits no more rows, in monotonic seconds of the store's clock.
     """
 
@@ -53,18 +55,20 @@ class Backlog:
         queue: Queue,
         relays: list[Relay],
         *,
-        rows_per_round: int = ROWS_SUBMITTED_TOGETHER,
+        is_drain: bool = False,
         ends_at: float = math.inf,
     ) -> None:
         self.stopping = threading.Event()
         self._queue = queue
-        self._rows_per_round = rows_per_round
+        self._is_drain = is_drain
+        # A drain submits a row at a time, so tests see the order of their calls.
+        self._rows_per_round = 1 if is_drain else ROWS_SUBMITTED_TOGETHER
         self._ends_at = ends_at
         # A queue in memory would take the rows of other processes, and lose them.
         self._relays = [] if url_of(queue.store) == "memory:" else relays
         self._failing_databases: set[str] = set()
 
-    def relay(self, *, retry_now: bool = False, checks_tenants: bool = True) -> None:
+    def relay(self, *, retry_now: bool = False) -> None:
         """Submit the outbox rows that are new or due for a retry.
 
         With `retry_now`, also retry failed rows whose retry is planned for later.
@@ -77,7 +81,7 @@ class Backlog:
                 break
             # Go round again, since a row may depend on one in a later database.
             wanted = _new_rows
-        if checks_tenants:
+        if not self._is_drain:
             for relay in self._relays:
                 self.log_unread_rows(relay)
 
@@ -159,8 +163,12 @@ class Backlog:
         except Exception as error:  # noqa: BLE001 -- of any driver
             database = relay.table.database
             if database not in self._failing_databases:
-                relay.loggers.backlog.warning(
-                    "Tasks may be left in the outbox of database %r: %s", database, error
+                is_outage = isinstance(error, TimeoutError) or relay.is_outage(error)
+                relay.loggers.backlog.log(
+                    logging.WARNING if is_outage or self._is_drain else logging.ERROR,
+                    "Tasks may be left in the outbox of database %r: %s",
+                    database,
+                    error,
                 )
             self._failing_databases.add(database)
 

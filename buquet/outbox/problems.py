@@ -25,10 +25,9 @@ def describe_refused_row(table: Table, row: Row) -> str:
 
 def doctor_checks(table: Table, *, if_bypassed: str = "") -> Iterator[tuple[str, str, str]]:
     """Yield a table's checks for `doctor`, each as (name, problem or "", text if it is ok)."""
-    errors: tuple[type[Exception], ...] = (TimeoutError, *table.errors)
     try:
         problems = threads.start_query(table, partial(_find_problems, table, if_bypassed))()
-    except errors as error:
+    except Exception as error:  # noqa: BLE001 -- an app's listener may raise anything
         problems = [f"Could not read database {table.database!r}: {error}"]
     for problem in problems or [""]:
         yield "outbox", problem, f"No refused or overdue rows in database {table.database!r}."

@@ -33,8 +33,8 @@ class RelayingWorker(Worker):
 
     def drain(self, *, retries: bool = False, raise_errors: bool = False) -> RunReport:
         """Submit the rows in the outbox, then run the due tasks as `Worker.drain` does."""
-        if self.queue.immediate is None:  # a row at a time, so tests see the order of their calls
-            Backlog(self.queue, self._relays(), rows_per_round=1).relay(checks_tenants=False)
+        if self.queue.immediate is None:
+            Backlog(self.queue, self._relays(), is_drain=True).relay()
         return super().drain(retries=retries, raise_errors=raise_errors)
 
     def stop(self, *, at_once: bool = False, wait: bool = False) -> None:

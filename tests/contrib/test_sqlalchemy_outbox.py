@@ -8,6 +8,7 @@ import os
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, nullcontext
+from contextvars import Context
 from datetime import datetime, timedelta
 from unittest.mock import Mock, patch
 
@@ -17,8 +18,9 @@ from alembic.autogenerate import compare_metadata, produce_migrations, render_py
 from alembic.migration import MigrationContext
 from alembic.operations import Operations
 from django.db import connections
-from flask import Flask
+from flask import Flask, current_app
 from flask_sqlalchemy import SQLAlchemy
+from flask_sqlalchemy.session import Session as FlaskSession
 from sqlalchemy.dialects import mysql
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
@@ -485,6 +487,81 @@ def test_a_unique_key_keeps_working_if_mysql_counts_only_changed_rows(new_site, 
         site.commit(value, **DEBOUNCE)
 
     assert (site.rows(), site.stored()) == ([], [MAX_RECEIPTS_PER_BATCH])
+
+
+# --- listeners and routing
+
+
+@ON_SQLITE
+@pytest.mark.parametrize("way", ["burst", "drain", "poll", "sweep"])
+def test_rows_are_forwarded_if_an_engine_listener_reads_current_app(site, way):
+    site.leave_rows(1)
+    sa.event.listen(site.engine, "before_cursor_execute", lambda *_: current_app.config)
+    worker = site.worker()
+
+    if way == "sweep":
+        assert "No refused or overdue rows" in command(site.app, "doctor")
+        command(site.app, "sweep")
+    elif way == "poll":
+        worker.start()
+        try:
+            wait_until(lambda: not site.rows())
+        finally:
+            worker.stop(wait=True)
+    else:
+        Context().run(worker.drain if way == "drain" else lambda: worker.run(burst=True))
+
+    assert site.stored() == [1]
+
+
+@ON_SQLITE
+def test_an_engine_listener_that_fails_is_reported(site, caplog):
+    site.leave_rows(1)
+
+    def fail(*_):
+        raise LookupError("no request")
+
+    sa.event.listen(site.engine, "before_cursor_execute", fail)
+    site.worker().run(burst=True)
+    report = command(site.app, "doctor")
+    sa.event.remove(site.engine, "before_cursor_execute", fail)
+
+    [error] = logged(caplog, "ERROR")
+    assert "no request" in error
+    assert "no request" in report
+
+
+@ON_SQLITE
+@pytest.mark.parametrize("bind_key", [None, "shop"])
+@pytest.mark.parametrize("is_routing", [False, True])
+def test_the_row_is_written_where_the_session_flushes(site, database, url, bind_key, is_routing):
+    class RoutingSession(FlaskSession):
+        """As in SQLAlchemy's manual."""
+
+        def get_bind(self, mapper=None, clause=None):
+            if self._flushing or isinstance(clause, sa.sql.Update | sa.sql.Delete):
+                return db.engines["shop"]
+            return db.engines[None]
+
+    app = Flask(__name__)
+    shop = {"url": database, "poolclass": sa.pool.NullPool}
+    app.config.update(
+        BUQUET_URL=url,
+        SQLALCHEMY_DATABASE_URI="sqlite://" if is_routing or bind_key else database,
+        SQLALCHEMY_BINDS={"shop": shop},
+    )
+    db = SQLAlchemy(app, session_options={"class_": RoutingSession} if is_routing else {})
+    buquet = Buquet()
+    buquet.init_app(app, outbox=Outbox(db.metadatas[bind_key]))
+    with app.app_context(), buquet.queue as queue:
+        with patch.object(queue.store, "commit", side_effect=StoreUnavailable("down")):
+            buquet.submit_on_commit(site.job.prepare(1))
+            db.session.commit()
+        assert len(site.rows()) == 1
+        command(app, "sweep")
+        db.engine.dispose()
+
+    assert site.stored() == [1]
 
 
 # --- a schema for each tenant
