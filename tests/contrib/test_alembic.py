@@ -260,6 +260,31 @@ def test_plain_alembic_needs_only_an_import(python, url, tmp_path, line):
     assert "No new upgrade operations" in python("-m", "alembic", "check")
 
 
+UPGRADE_THEN_WORK = """
+import flask_migrate
+from app import create_app
+
+app = create_app()
+buquet = app.extensions["buquet"]
+buquet.task("job", max_retries=0)(lambda: 1 / 0)
+worker = buquet.worker(app)
+with app.app_context():
+    flask_migrate.init()
+    flask_migrate.upgrade()
+    task = buquet.queue.submit("job", {}, max_retries=0)
+worker.start()
+worker.queue.wait(task.id, timeout=60)
+worker.stop(wait=True)
+"""
+
+
+@pytest.mark.long
+def test_a_worker_in_the_apps_process_logs_after_a_migration(python, tmp_path):
+    (tmp_path / "app.py").write_text(APP)
+
+    assert "ZeroDivisionError" in python("-c", UPGRADE_THEN_WORK)
+
+
 @pytest.mark.long
 def test_an_app_with_its_own_alembic_package_starts(python, tmp_path):
     (tmp_path / "alembic").mkdir()
