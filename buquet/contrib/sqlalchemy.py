@@ -94,6 +94,7 @@ def submit_on_commit(
         task: the call to submit, such as `send_welcome.prepare(user_id=12)`. You can also pass a
             tuple of a task type, an input and, optionally, submit options.
         session: the session. If it has no transaction, this begins one, as `session.add` does.
+            With an `AsyncSession`, call this function inside `run_sync`.
         queue: the queue to submit to.
         outbox: the `Outbox` in which to save the task until the queue has it.
 
@@ -112,7 +113,11 @@ def submit_on_commit(
     require_outbox(outbox)
     own: object = session() if isinstance(session, scoped_session) else session
     if not isinstance(own, Session):
-        raise TypeError(f"session must be a Session or a scoped_session, not {session!r}.")
+        raise TypeError(
+            f"session must be a Session or a scoped_session, not {session!r}. With an "
+            "AsyncSession, call await session.run_sync(lambda sync_session: "
+            "submit_on_commit(..., session=sync_session))."
+        )
     call = capture(queue, task)
     if not own.in_transaction() and getattr(own, "autocommit", False):  # nothing will be committed
         store(queue, call.item)

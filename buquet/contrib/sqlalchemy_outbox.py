@@ -38,9 +38,6 @@ class Outbox:
     `binds`, add `outbox.table` to them. If each tenant has a schema, keep one table for all of them
     with `Outbox(MetaData(schema="public"))`, and add that metadata to your migrations.
 
-    If your session overrides `get_bind`, the outbox uses the engine that it returns for an UPDATE
-    statement, so make sure that this is your primary database.
-
     With `Outbox(db.metadata)`, workers look only in that metadata's database. If your own sessions
     write rows to other databases, call `forward` for their engines.
 

@@ -1,5 +1,6 @@
 """A task is stored if and only if the row beside it is committed."""
 
+import asyncio
 import gc
 import random
 import subprocess
@@ -16,6 +17,7 @@ from flask import Flask, g
 from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy import Column, Integer, create_engine, event, text
 from sqlalchemy.exc import DataError, DBAPIError, PendingRollbackError, SQLAlchemyError
+from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session, declarative_base, relationship, scoped_session, sessionmaker
 from sqlalchemy.pool import QueuePool
 
@@ -276,6 +278,23 @@ def test_wrong_arguments_are_refused_at_the_call(sqlite):
         submit_on_commit(queue.submit("job"), session=Session(sqlite), queue=queue)
     with pytest.raises(InvalidPayload, match="SQLAlchemy model: pass its primary key"):
         submit_on_commit(("job", Row(id=1)), session=Session(sqlite), queue=queue)
+
+
+def test_an_async_session_is_told_to_use_run_sync():
+    queue = connect("memory:")
+
+    async def submit():
+        async with AsyncSession() as session:
+            with pytest.raises(TypeError, match="run_sync"):
+                submit_on_commit(("job", 1), session=session, queue=queue)
+            await session.run_sync(
+                lambda sync: submit_on_commit(("job", 2), session=sync, queue=queue)
+            )
+            await session.commit()
+
+    asyncio.run(submit())
+
+    assert [task.input for task in queue.list()] == [2]
 
 
 if hasattr(sqlalchemy.orm, "MappedAsDataclass"):
