@@ -1,6 +1,6 @@
 """The public import of the PostgreSQL store. See docs/postgres.md."""
 
-from buquet.contrib.alembic_loading import protect_queues_from_alembic
+from buquet.contrib import protect_queues_from_alembic
 from buquet.store.postgres import PostgresStore
 
 __all__ = ["PostgresStore"]

@@ -32,7 +32,7 @@ from buquet.client.query.selection import Filters
 from buquet.client.sandbox import TEST_STORE_VARIABLE
 from buquet.client.schedules import ScheduleOptions
 from buquet.contrib.django.default_store import UNNAMED_STORE_VARIABLE
-from buquet.contrib.flask_loading import SITE_COMMAND_VARIABLE
+from buquet.contrib.flask.loading import SITE_COMMAND_VARIABLE
 from buquet.handlers.handler import HandlerOptions
 from buquet.handlers.options import Deadline, SubmitOptions
 from buquet.process.exporter import PROCESS_NUMBER_VARIABLE as METRICS

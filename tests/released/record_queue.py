@@ -36,7 +36,7 @@ is_0_7_or_later = hasattr(Queue, "on_cancelled")
 is_0_8_or_later = find_spec("buquet.store.plugins") is not None
 is_0_9_or_later = hasattr(Task, "scheduled_for")
 is_0_10_or_later = is_0_9_or_later and find_spec("buquet.contrib.postgres") is not None
-is_0_11_or_later = is_0_10_or_later and find_spec("buquet.contrib.sqlalchemy_outbox") is not None
+is_0_11_or_later = is_0_10_or_later and find_spec("buquet.outbox") is not None
 
 
 def submit(name, task_type="mail", padding="", **options):

@@ -37,6 +37,21 @@ def test_a_pickle_loads_before_buquet_is_imported():
     subprocess.run([sys.executable, "-c", program], input=pickled, check=True)
 
 
+def test_an_outbox_of_0_11_loads_before_buquet_is_imported():
+    dump = """
+import pickle, sys, sqlalchemy
+from buquet.contrib.sqlalchemy import Outbox
+from buquet.contrib.sqlalchemy_table import MissingOutboxTable
+pickle.dump((Outbox(sqlalchemy.MetaData()), MissingOutboxTable()), sys.stdout.buffer)
+"""
+    pickled = subprocess.check_output(
+        [sys.executable, "-c", dump], cwd=released_package("066261b7")
+    )
+    program = "import pickle, sys; assert pickle.load(sys.stdin.buffer)[0].table.c"
+
+    subprocess.run([sys.executable, "-c", program], input=pickled, check=True)
+
+
 def test_0_5_loads_our_pickle_of_a_task():
     task = values()["Task"]
     program = "import pickle, sys; pickle.dump(pickle.load(sys.stdin.buffer), sys.stdout.buffer)"

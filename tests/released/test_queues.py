@@ -21,7 +21,7 @@ from pydantic import BaseModel, Field
 from buquet import CannotReplay, Queue, Registry, Sweeper, TaskStatus, UniqueConflict, Worker
 from buquet.client.query.journal_reader import whole_since
 from buquet.contrib.sqlalchemy import Outbox
-from buquet.contrib.sqlalchemy_table import SqlAlchemyTable
+from buquet.contrib.sqlalchemy.table import SqlAlchemyTable
 from buquet.core.keys import DOORBELL, LAST_COPY, READY, parse_entry
 from buquet.core.records import Control
 from buquet.store import MemoryStore, journal, walk

@@ -6,7 +6,6 @@ These rules are frozen: programs depend on each of them, and each new case would
 from __future__ import annotations
 
 import gc
-import logging
 import sys
 from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
@@ -23,9 +22,8 @@ from sqlalchemy.orm import Session, scoped_session
 from sqlalchemy.pool import Pool, QueuePool, SingletonThreadPool, StaticPool
 
 from buquet.contrib.sqlalchemy import this_thread, transaction_of
+from buquet.contrib.sqlalchemy.outbox import logger
 from buquet.events.hooks import submit_scope
-
-logger = logging.getLogger("buquet.contrib.sqlalchemy")
 
 _spared: WeakSet[Session] = WeakSet()
 """Sessions that have left their scope, but stay open until their caller's transaction ends."""

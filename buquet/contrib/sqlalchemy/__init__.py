@@ -8,7 +8,6 @@ session.commit()
 
 from __future__ import annotations
 
-import logging
 import threading
 from contextlib import ExitStack
 from typing import Any
@@ -29,13 +28,11 @@ from buquet.client.on_commit import (
     store_calls,
 )
 from buquet.client.queue import Queue
-from buquet.contrib.alembic_loading import protect_queues_from_alembic
-from buquet.contrib.sqlalchemy_outbox import Outbox, add_to_outbox, require_outbox
+from buquet.contrib import protect_queues_from_alembic
+from buquet.contrib.sqlalchemy.outbox import Outbox, add_to_outbox, logger, require_outbox
 from buquet.errors import StoreError, StoreUnavailable, SubmitUnclear
 
 __all__ = ["Outbox", "submit_on_commit"]
-
-logger = logging.getLogger(__name__)
 
 POSTGRESQL_IN_FAILED_TRANSACTION = 3
 """libpq's `PQTRANS_INERROR`, as psycopg and psycopg2 report it."""

@@ -1,6 +1,6 @@
 """The outbox of SQLAlchemy and Flask, on SQLite, PostgreSQL and MariaDB.
 
-`django/test_outbox.py` covers the rules that both frameworks share in more depth.
+`../django/test_outbox.py` covers the rules that both frameworks share in more depth.
 """
 
 import logging
@@ -27,7 +27,7 @@ from sqlalchemy.orm import Session, scoped_session, sessionmaker
 from buquet import ConfigurationError, StoreUnavailable
 from buquet.contrib.flask import Buquet
 from buquet.contrib.sqlalchemy import Outbox, submit_on_commit
-from buquet.contrib.sqlalchemy_table import SqlAlchemyTable
+from buquet.contrib.sqlalchemy.table import SqlAlchemyTable
 from buquet.outbox import backlog, commit, threads
 from buquet.outbox.receipts import MAX_RECEIPTS_PER_BATCH
 from tests.support.helpers import wait_until

@@ -14,7 +14,7 @@ from sqlalchemy.orm import Session
 
 from buquet.client.capture import Captured
 from buquet.client.queue import Queue
-from buquet.contrib.sqlalchemy_table import SqlAlchemyTable, declare_table
+from buquet.contrib.sqlalchemy.table import SqlAlchemyTable, declare_table
 from buquet.errors import StoreUnavailable, SubmitUnclear
 from buquet.outbox import rows, tenants
 from buquet.outbox.backlog import Backlog, due_rows

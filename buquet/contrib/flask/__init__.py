@@ -38,8 +38,8 @@ from buquet.client.queue import Queue, connect
 from buquet.client.registry import Registry
 from buquet.client.submit import slow_loops
 from buquet.concurrency.fork import renew_lock_after_fork
-from buquet.contrib.alembic_loading import protect_queues_from_alembic
-from buquet.contrib.flask_loading import load_app, pass_app_to_children
+from buquet.contrib import protect_queues_from_alembic
+from buquet.contrib.flask.loading import load_app, pass_app_to_children
 from buquet.errors import ConfigurationError
 from buquet.events.hooks import as_worker_thread, has_caller
 from buquet.handlers.handler import HandlerOptions
@@ -55,9 +55,9 @@ from buquet.worker.worker import drain_starter_of
 
 if TYPE_CHECKING:
     from buquet.cli.session import Site
-    from buquet.contrib.flask_outbox import AppOutbox
+    from buquet.contrib.flask.outbox import AppOutbox
+    from buquet.contrib.flask.sessions import ScopedSessions
     from buquet.contrib.sqlalchemy import Outbox
-    from buquet.contrib.sqlalchemy_sessions import ScopedSessions
 
 logger = logging.getLogger(__name__)
 
@@ -170,7 +170,7 @@ class Buquet(Registry):
         if sessions is not None:
             sessions = _checked_sessions(sessions)
         if outbox is not None:
-            from buquet.contrib.flask_outbox import AppOutbox  # noqa: PLC0415 -- it is optional
+            from buquet.contrib.flask.outbox import AppOutbox  # noqa: PLC0415 -- it is optional
 
             self._app_outboxes[app] = AppOutbox(
                 outbox, sessions or (), partial(self._context_of, ref(app))
@@ -183,7 +183,7 @@ class Buquet(Registry):
         # A factory may import Flask-Migrate after this call.
         appcontext_pushed.connect(protect_queues_from_alembic, app)
         if _has_sqlalchemy():  # now, since its listeners can't be added while other threads commit
-            import buquet.contrib.sqlalchemy_sessions  # noqa: F401, PLC0415
+            import buquet.contrib.flask.sessions  # noqa: F401, PLC0415
         self._queue_of(app)
 
     def submit_on_commit(self, task: NewTask, *, session: Any = None) -> str | None:
@@ -325,11 +325,11 @@ class _AppWorker(RelayingWorker):
 
         _keep_our_loggers_enabled()  # Alembic's env.py disables them
         if _has_sqlalchemy():
-            from buquet.contrib import sqlalchemy_sessions  # noqa: PLC0415 -- it is optional
+            from buquet.contrib.flask import sessions  # noqa: PLC0415 -- it is optional
 
             threads = count_user_threads(self.settings, burst=burst)
-            sqlalchemy_sessions.warn_of_small_pools(self.engines(), threads)
-            if sqlalchemy_sessions.live_sessions():
+            sessions.warn_of_small_pools(self.engines(), threads)
+            if sessions.live_sessions():
                 # One may be the caller's, in whose thread the startup and shutdown hooks run.
                 return super()._run_until(ends_at, burst=burst)
         with as_worker_thread():
@@ -357,7 +357,7 @@ def _checked_sessions(sessions: Iterable[Any]) -> list[Any]:
 
 
 def _scoped_sessions(named: Iterable[Any] | None) -> ScopedSessions:
-    from buquet.contrib.sqlalchemy_sessions import ScopedSessions  # noqa: PLC0415 -- it is optional
+    from buquet.contrib.flask.sessions import ScopedSessions  # noqa: PLC0415 -- it is optional
 
     return ScopedSessions(named)
 

@@ -12,9 +12,9 @@ from sqlalchemy.exc import UnboundExecutionError
 from sqlalchemy.orm import scoped_session
 
 from buquet.client.queue import Queue
-from buquet.contrib.sqlalchemy_outbox import Outbox, bind_of, logger, relay_of, require_outbox
-from buquet.contrib.sqlalchemy_sessions import has_writes_in_memory
-from buquet.contrib.sqlalchemy_table import ContextFactory, SqlAlchemyTable
+from buquet.contrib.flask.sessions import has_writes_in_memory
+from buquet.contrib.sqlalchemy.outbox import Outbox, bind_of, logger, relay_of, require_outbox
+from buquet.contrib.sqlalchemy.table import ContextFactory, SqlAlchemyTable
 from buquet.outbox import problems
 from buquet.outbox.relay import Relay
 
