@@ -1,9 +1,11 @@
 """Record the stored queue, the public surface and the pickles of a release."""
 
 import argparse
+import json
 from tempfile import TemporaryDirectory
 
 from tests.released.code import HERE, ROOT, record, unpack
+from tests.released.differences import save_surface
 
 RECORDINGS = {"queues": "record_queue", "surfaces": "record_surface", "pickles": "record_pickles"}
 
@@ -17,4 +19,7 @@ with TemporaryDirectory() as folder:
     package = ROOT if options.work_tree else unpack(options.release, folder)
     for kind in [options.only] if options.only else RECORDINGS:
         text = record(RECORDINGS[kind], package)
-        (HERE / kind / f"{options.release}.json").write_text(text)
+        if kind == "surfaces":
+            save_surface(options.release, json.loads(text))
+        else:
+            (HERE / kind / f"{options.release}.json").write_text(text)

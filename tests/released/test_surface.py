@@ -8,11 +8,10 @@ import pytest
 
 from buquet import TaskNotFound, Worker, connect
 from buquet.testing import FakeClock
-from tests.released import RELEASES
 from tests.released.code import record
 from tests.released.compatibility import breaks
+from tests.released.differences import apply, difference, load_surfaces
 from tests.released.record_surface import parameters
-from tests.released.snapshots import load
 
 ALLOWED = {
     r"\S+: buquet(\.worker)?\.Worker\.__init__: default of poll_min was .*, is None": (
@@ -45,13 +44,23 @@ def test_nothing_released_is_removed_or_changed():
 
     found = [
         f"{release}: {line}"
-        for release in RELEASES
-        for section, old in load("surfaces", release).items()
+        for release, surface in load_surfaces().items()
+        for section, old in surface.items()
         for line in breaks(old, today[section])
         if not any(re.fullmatch(pattern, f"{release}: {line}") for pattern in ALLOWED)
     ]
 
     assert not found, "\n".join(found)
+
+
+def test_a_surface_is_rebuilt_from_its_difference():
+    old = {"python": {"kept": 1, "changed": 1, "removed": 1}, "metrics": {"kept": 1}}
+    new = {"python": {"kept": 1, "changed": 2, "added": None}, "metrics": {"kept": 1}, "cli": {}}
+
+    changes = difference(old, new)
+
+    assert changes == {"python": {"changed": 2, "removed": "<removed>", "added": None}, "cli": {}}
+    assert apply(old, changes) == new
 
 
 def test_calls_of_the_first_release_work_where_signatures_cannot_tell():
