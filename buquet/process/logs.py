@@ -161,7 +161,7 @@ def log_to_stderr(
     buquet's own loggers stay enabled in any case.
     """
     ours = logging.getLogger("buquet")
-    _keep_our_loggers_enabled()
+    keep_our_loggers_enabled()
     inheriting = ours if ours.level == logging.NOTSET and not debug else None
     if debug or ours.level == logging.NOTSET:
         ours.setLevel(logging.DEBUG if debug else level)
@@ -203,7 +203,8 @@ class _AlwaysEnabledLogger(logging.Logger):
         pass
 
 
-def _keep_our_loggers_enabled() -> None:
+def keep_our_loggers_enabled() -> None:
+    """Protect buquet's loggers from `disable_existing_loggers`, as in Alembic's `env.py`."""
     loggers = logging.root.manager.loggerDict.copy()  # another thread may add a logger
     for name, found in loggers.items():
         if type(found) is logging.Logger and f"{name}.".startswith("buquet."):

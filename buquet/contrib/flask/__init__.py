@@ -321,9 +321,9 @@ class _AppWorker(RelayingWorker):
 
     @hints.using_program(hints.FLASK_PROGRAM)
     def _run_until(self, ends_at: float, *, burst: bool) -> RunReport:
-        from buquet.process.logs import _keep_our_loggers_enabled  # noqa: PLC0415 -- a web process does not need it
+        from buquet.process.logs import keep_our_loggers_enabled  # noqa: PLC0415 -- a web process does not need it
 
-        _keep_our_loggers_enabled()  # Alembic's env.py disables them
+        keep_our_loggers_enabled()  # Alembic's env.py disables them
         if _has_sqlalchemy():
             from buquet.contrib.flask import sessions  # noqa: PLC0415 -- it is optional
 
