@@ -14,8 +14,7 @@ import json
 from collections import defaultdict
 from collections.abc import Container, Iterator
 from datetime import UTC, datetime, timedelta
-from itertools import count, takewhile
-from operator import itemgetter, methodcaller
+from itertools import count
 from typing import NamedTuple
 
 from attrs import evolve
@@ -59,19 +58,17 @@ In a store that was copied object by object, the times of rows say nothing about
 even the first page in order, a list would have to read every row.
 """
 
-# The parts of an entry's key.
-_KEY_MINUTE = slice(17)
-_KEY_MICROS = slice(19, 27)
-_KEY_BATCH_ID = slice(28, 64)
-_KEY_SUFFIX = slice(64, None)
-
 _BODY = "CAST(body AS TEXT)"
 _IS_ENTRY_ROW = "key > 'ready/' AND key < 'ready0'"
 # A `+` keeps SQLite from using a term on the index, where it would read each row's body.
 # The first term is also the condition of the index by time.
 _IS_BATCH_ROW = "key > 'tasks/' AND +key < 'tasks0'"
-_IS_CURRENT_KEY_FORMAT = "substr(key, 19, 1) = '/'"
-_BATCH_OF_ENTRY = f"substr(key, CASE WHEN {_IS_CURRENT_KEY_FORMAT} THEN 29 ELSE 18 END, 36)"
+# SQL counts characters from 1. Only the current format has a slash just before the microseconds.
+_BATCH_OF_ENTRY = (
+    f"substr(key, CASE WHEN substr(key, {keys.MICROS_IN_ENTRY.start}, 1) = '/'"
+    f" THEN {keys.BATCH_ID_IN_ENTRY.start + 1} ELSE {keys.MINUTE_PREFIX_IN_ENTRY.stop + 1} END,"
+    f" {keys.ID_LENGTH})"
+)
 _IS_CHOSEN_KEY = "key IN (SELECT value FROM json_each(:chosen))"
 _REQUIRES_NO_EXTRA_FEATURES = f"""{_BODY} LIKE '%"requires":["{FLAT_KEYS}"]%'"""
 _REQUIRES_ONLY_DEPENDENCIES = f"""{_BODY} LIKE '%"requires":["{FLAT_KEYS}","{DEPENDENCIES}"]%'"""
@@ -270,7 +267,8 @@ def _ended_batches_condition(store: SqlStore, status: TaskStatus, since: int) ->
     """Return a condition for the batches with tasks that ended in a status since a minute."""
     prefix = keys.ended_prefix(status)
     last = EndedKey(status, since, "~").key
-    batches = _batches_condition(store, "substr(key, -36)", f"key > '{prefix}' AND key < '{last}'")
+    where = f"key > '{prefix}' AND key < '{last}'"
+    batches = _batches_condition(store, f"substr(key, -{keys.ID_LENGTH})", where)
     return f"{batches} AND {_modified_since(keys.time_of_epoch_minute(since))}"  # it bounds a scan
 
 
@@ -354,8 +352,7 @@ def count_unfinished(store: SqlStore, tally: Tally, now: datetime) -> set[str]:
     is_plain |= unclear
     for entry, alike in groups:
         if clear := [key for key in alike if key not in unclear]:
-            same_minute = takewhile(methodcaller("startswith", clear[0][_KEY_MINUTE]), clear)
-            oldest = keys.parse_entry(min(same_minute, key=itemgetter(_KEY_MICROS))) or entry
+            oldest = keys.earliest_entry(clear) or entry
             backlog = Backlog(entry.task_type)
             number = entry.count * len(clear)
             late = number if entry.has_expired_at(now) else 0
@@ -380,9 +377,9 @@ def _group_first_entries(
     groups: dict[tuple[str, bool], list[str]] = defaultdict(list)
     query = f"SELECT key FROM buquet_objects WHERE {_IS_ENTRY_ROW} AND length(body) ORDER BY key"
     for (key,) in store.select(query):
-        if key[_KEY_BATCH_ID] not in but:
-            is_future = key[_KEY_MINUTE] + key[_KEY_MICROS] > present
-            groups[key[_KEY_SUFFIX], is_future].append(key)
+        if key[keys.BATCH_ID_IN_ENTRY] not in but:
+            is_future = key[keys.MINUTE_PREFIX_IN_ENTRY] + key[keys.MICROS_IN_ENTRY] > present
+            groups[key[keys.BATCH_ID_IN_ENTRY.stop :], is_future].append(key)
     for alike in groups.values():
         if entry := next(filter(None, map(keys.parse_entry, alike)), None):
             yield entry, alike
