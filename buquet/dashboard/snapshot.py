@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
 from typing import cast
 
 from attrs import define, field, frozen
 
-from buquet.client.query import sql, stats
-from buquet.client.query.budget import MeteredStore, needs_budget
+from buquet.client.query import stats
+from buquet.client.query.budget import MeteredStore
 from buquet.client.query.stats import Stats
 from buquet.client.queue import Queue
 from buquet.concurrency.threads import taking_turns
@@ -20,7 +20,6 @@ from buquet.core.records import Ended, WorkerRecord
 from buquet.core.timing import ended_at
 from buquet.errors import BuquetError
 from buquet.store import Store
-from buquet.store.base import SqlStore
 
 REFRESH_SECONDS = 10
 """The shortest time between two snapshots."""
@@ -92,7 +91,7 @@ class SnapshotCache:
     def _take_snapshot(self) -> tuple[QueueSnapshot | BuquetError, int]:
         queue = self._queue
         store = MeteredStore(queue.store)
-        if needs_budget(queue.store):
+        if queue.inspector.queries.needs_budget:
             queue = Queue(cast(Store, store))
         read_ends: dict[int, Counter[str]] = defaultdict(Counter)
 
@@ -108,15 +107,14 @@ class SnapshotCache:
             ended = stats.ended_per_minute(
                 self._records.values(), now, minutes=ENDED_TASKS_WINDOW_MINUTES
             )
-            if isinstance(queue.store, SqlStore):
-                ended = self._with_stored_ends(queue.store, ended)
-            else:  # a stopped worker's record is gone, but the tiles still count its failures
-                ended = tuple(_with_read_ends(each, read_ends[each.minute]) for each in ended)
+            ended = self._with_stored_ends(ended, read_ends)
             return QueueSnapshot(now, workers, ended, found, bool(self._stored_ends)), store.spent
         except BuquetError as error:  # cached like a snapshot
             return error, store.spent
 
-    def _with_stored_ends(self, store: SqlStore, reported: Sequence[Ended]) -> tuple[Ended, ...]:
+    def _with_stored_ends(
+        self, reported: Sequence[Ended], read_ends: Mapping[int, Counter[str]]
+    ) -> tuple[Ended, ...]:
         """Count the stored tasks of each minute, and keep what workers report if that is more.
 
         The store lacks pruned tasks, and the older tasks of a unique key.
@@ -124,8 +122,11 @@ class SnapshotCache:
         minutes = [ended.minute for ended in reported]
         last_counted = max(self._stored_ends, default=0)
         since = max(last_counted - RECOUNTED_MINUTES, minutes[0])
-        counted = {ended.minute: ended for ended in sql.count_ended_per_minute(store, since)}
-        known = self._stored_ends | counted
+        counted = self._queue.inspector.queries.count_ended_per_minute(since)
+        if counted is None:
+            # A stopped worker's record is gone, but the tiles still count its failures.
+            return tuple(_with_read_ends(each, read_ends[each.minute]) for each in reported)
+        known = self._stored_ends | {ended.minute: ended for ended in counted}
         self._stored_ends = {minute: known.get(minute, Ended(minute)) for minute in minutes}
         return tuple(map(_larger_counts, reported, self._stored_ends.values()))
 

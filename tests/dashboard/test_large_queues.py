@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 
 from buquet import Limit, PermanentError, Queue, TaskStatus, Worker, connect
-from buquet.client.query import candidates, counting, sql
+from buquet.client.query import candidates, counting
+from buquet.client.query.by_sql import sql
 from buquet.client.query.selection import Selection
 from buquet.testing import FakeClock, FaultyStore
 from tests.dashboard.browser import ids_on, open_page

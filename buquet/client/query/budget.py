@@ -7,13 +7,7 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from buquet.store.abilities import abilities_of
-from buquet.store.base import PAGE, Listed, SqlStore, Store, Stored, StoreProxy
-
-
-def needs_budget(store: Store) -> bool:
-    """Return whether reading a store costs a request for each batch."""
-    return not (isinstance(store, SqlStore) or abilities_of(store).bulk_reads)
+from buquet.store.base import PAGE, Listed, Store, Stored, StoreProxy
 
 
 class BudgetExhausted(Exception):
@@ -28,6 +22,8 @@ class MeteredStore(StoreProxy):
         self.most = most
         self._lock = threading.Lock()
         self.spent = 0
+        self.has_run_out = False
+        """Whether a request was refused or a listing was cut short, so results may be missing."""
 
     def get(self, key: str, *, unless: str | None = None) -> Stored | None:
         """Read an object, as `Store.get` does."""
@@ -49,5 +45,6 @@ class MeteredStore(StoreProxy):
     def _count_request(self) -> None:
         with self._lock:
             if self.spent >= self.most:
+                self.has_run_out = True
                 raise BudgetExhausted
             self.spent += 1

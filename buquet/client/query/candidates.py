@@ -2,26 +2,22 @@
 
 from __future__ import annotations
 
-import math
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from datetime import datetime, timedelta
 from functools import cached_property
-from itertools import groupby, islice, takewhile
+from itertools import groupby, takewhile
 from operator import attrgetter
+from typing import Protocol
 
-from attrs import define, evolve, field, frozen
+from attrs import define, field, frozen
 
 from buquet.client.query.budget import MeteredStore
 from buquet.client.query.selection import Selection
-from buquet.client.query.words import header_spellings, required_words
 from buquet.clock import EPOCH
 from buquet.core import keys
 from buquet.core.keys import Entry
 from buquet.core.model import Batch, TaskStatus
-from buquet.core.times import rfc3339
 from buquet.store import PAGE, Listed, Store, walk
-from buquet.store.abilities import abilities_of
-from buquet.store.bulk_reads import BulkReads, ObjectFilter
 
 MODIFIED_TIME_TOLERANCE = timedelta(minutes=1)
 """How far a stored object's modification time may differ from the timestamps of its tasks, which
@@ -32,9 +28,6 @@ RECENT_TASKS_TO_LIST = 120
 
 SMALL_BUCKET_PAGES = 5
 """A bucket is small if about this many requests list all its batches."""
-
-SEARCHED_BATCHES_PER_READ = 50
-"""Reading one batch is taken to cost as much as letting the store search this many."""
 
 READ_SHARE_OF_BUDGET = 0.38
 """The fraction of a search's allowed requests that is reserved for reading batches rather than
@@ -54,6 +47,15 @@ class CandidateBatch:
     """Whether the batch matters only if it has an object, so that one read will do."""
     batch: Batch | None = field(default=None, kw_only=True, eq=False)
     """The batch, if it has been read already."""
+
+    def looks_copied(self, batch: Batch) -> bool:
+        """Return whether the batch was written long after its last change, as in a copied store."""
+        if self.needs_object:
+            return False  # its time is that of a record or an old entry, and not of its own write
+        if any(task.status is TaskStatus.RUNNING for task in batch.tasks):
+            return False  # its worker writes the batch to park the entry
+        times = [task.updated_at for task in batch.tasks] + [mark.at for mark in batch.marks]
+        return self.modified - max([EPOCH, *times]) > MODIFIED_TIME_TOLERANCE
 
 
 def candidates_of(listed: Iterable[Listed], wanted: Selection) -> Iterator[CandidateBatch]:
@@ -93,6 +95,35 @@ class ListedIndex:
         return self.complete_since > EPOCH
 
 
+@define
+class JournalProgress:
+    """What a list has read of the journal, and what that has cost."""
+
+    unwanted_ids: set[str]
+    """The batches that the journal shows to be of other types, which need not be read."""
+    batch_ids: set[str] = field(factory=set)
+    entry_count: int = 0
+    requests: float = 0.0
+
+
+class Scanner(Protocol):
+    """The steps of a search for candidates that `by_key` and `in_bulk` take differently."""
+
+    def walk(
+        self, lister: KeyLister, prefix: str, first: list[Listed] | None, after: str
+    ) -> list[CandidateBatch]:
+        """Implement `KeyLister.walk`."""
+
+    def probe(self, batch_ids: Collection[str]) -> list[CandidateBatch]:
+        """Read batches, and return those that have an object, by their last change."""
+
+    def with_objects(self, lister: KeyLister, batch_ids: set[str]) -> Iterable[CandidateBatch]:
+        """Find those batches that have an object, among too many to probe."""
+
+    def is_journal_useful(self, lister: KeyLister, progress: JournalProgress) -> bool:
+        """Return whether reading more of the journal is cheaper than a walk over all keys."""
+
+
 @define(slots=False)
 class KeyLister:
     """Lists keys for one task list, within its budget of requests."""
@@ -100,13 +131,7 @@ class KeyLister:
     store: Store
     wanted: Selection
     meter: MeteredStore
-    is_partial: bool = field(default=False, init=False)
-    """Whether a listing was cut short, so that batches may be missing."""
-
-    @cached_property
-    def bulk_reads(self) -> BulkReads | None:
-        """The store's bulk reads, if it has any."""
-        return abilities_of(self.store).bulk_reads
+    scanner: Scanner
 
     @cached_property
     def first_entries(self) -> list[Listed]:
@@ -136,7 +161,7 @@ class KeyLister:
     @cached_property
     def walk_requests(self) -> float:
         """About how many requests `objects` takes."""
-        return min(estimate_pages(self.first_objects), self._pages_left())
+        return min(estimate_pages(self.first_objects), self.pages_left())
 
     def first_page_reaches(self, moment: datetime) -> bool:
         """Return whether `first_entries` has all entries that are due by a time."""
@@ -176,54 +201,16 @@ class KeyLister:
     def walk(
         self, prefix: str, first: list[Listed] | None = None, *, after: str = ""
     ) -> list[CandidateBatch]:
-        """List the keys under `prefix` as candidates, until the budget of requests runs out.
+        """List the keys under `prefix` as candidates.
 
         `first` is the first page of keys, if the caller has already listed it.
         """
-        if self.bulk_reads and (prefix == keys.BATCHES or first is None or len(first) == PAGE):
-            return self._search(self.bulk_reads, prefix, after)
-        listed = list(first or ())
-        if first is None or len(first) == PAGE:
-            pages = max(self._pages_left(), 1)
-            most = None if math.isinf(pages) else int(pages) * PAGE
-            rest = walk(self.store, prefix, after=first[-1].key if first else after)
-            listed += islice(rest, most)
-            self.is_partial |= len(listed) - len(first or ()) == most
-        return list(candidates_of(listed, self.wanted))
+        return self.scanner.walk(self, prefix, first, after)
 
-    def _search(self, bulk_reads: BulkReads, prefix: str, after: str) -> list[CandidateBatch]:
-        object_filter = _object_filter(self.wanted)
-        matches = bulk_reads.search(prefix, object_filter, after=after)
-        if prefix == keys.BATCHES or object_filter == ObjectFilter():
-            return list(candidates_of(matches, self.wanted))
-        # An entry that doesn't match may belong to a batch whose object does.
-        matching_ids = {each.batch_id for each in candidates_of(matches, self.wanted)}
-        entries = candidates_of(bulk_reads.search(prefix, ObjectFilter(), after=after), self.wanted)
-        return [evolve(each, needs_object=each.batch_id not in matching_ids) for each in entries]
-
-    def is_search_cheaper(self, reads: int) -> bool:
-        """Return whether a list that has read this many batches should search for the rest.
-
-        A search examines the whole history, which would slow down a list of a few recent tasks.
-        """
-        if reads <= RECENT_TASKS_TO_LIST:
-            return False
-        return reads * SEARCHED_BATCHES_PER_READ > self.walk_requests * PAGE
-
-    def _pages_left(self) -> float:
+    def pages_left(self) -> float:
+        """Return how many more pages of keys the budget allows."""
         reads = 2 if TaskStatus.PENDING in self.wanted.statuses else 1
         return self.meter.most * (1 - reads * READ_SHARE_OF_BUDGET) - self.meter.spent
-
-
-def _object_filter(wanted: Selection) -> ObjectFilter:
-    words = [[word.encode() for word in group] for group in required_words(wanted)]
-    if wanted.statuses and TaskStatus.PENDING not in wanted.statuses:  # which isn't stored
-        words.append([f'"{status}"'.encode() for status in wanted.statuses])
-    return ObjectFilter(
-        words=(*header_spellings(wanted), *words),
-        written_since=earliest_write(wanted),
-        updated_before=rfc3339(wanted.until) if wanted.until else "",
-    )
 
 
 def estimate_pages(first_objects: list[Listed]) -> float:

@@ -1,8 +1,7 @@
-"""Counts tasks: exactly on SQLite or in a small queue, otherwise from the index and heartbeats."""
+"""The steps of a count that several kinds of store share: reading, sampling and estimating."""
 
 from __future__ import annotations
 
-import math
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from datetime import datetime, timedelta
@@ -12,10 +11,8 @@ from operator import attrgetter
 
 from attrs import define, evolve, field
 
-from buquet.client.query import listing, sql
-from buquet.client.query.bulk import read_batches
-from buquet.client.query.candidates import CandidateBatch
-from buquet.client.query.listing import EndedIndex
+from buquet.client.query import listing
+from buquet.client.query.listing import EndedIndex, ListedEnded
 from buquet.client.query.read_ahead import read_each
 from buquet.client.query.selection import QueueFilter, Selection
 from buquet.client.query.stats import (
@@ -29,31 +26,17 @@ from buquet.client.query.stats import (
 )
 from buquet.concurrency.fan_out import act_on_each
 from buquet.core import keys, slots
-from buquet.core.backlog import NEAR_DEADLINE, Backlog, is_late
-from buquet.core.calls import DJANGO_PREFIX
-from buquet.core.index import INDEXED_STATUSES, PARK_AHEAD_BY, entry_of
+from buquet.core.backlog import Backlog, is_late
+from buquet.core.index import PARK_AHEAD_BY, entry_of
 from buquet.core.keys import Entry, minute_of
-from buquet.core.model import FLAT_KEYS, Batch, Task, TaskStatus, changed
+from buquet.core.model import Batch, Task, TaskStatus, changed
 from buquet.core.records import ALL_TASK_TYPES, QUEUE_PAUSE_PREFIX, WorkerRecord, pause_ends
 from buquet.ledger.ledger import Ledger
 from buquet.ledger.reader import SINGLE_BATCH_ERRORS
 from buquet.store import PAGE
-from buquet.store.abilities import abilities_of
-from buquet.store.base import SqlStore
-from buquet.store.bulk_reads import BulkReads, ObjectFilter
 
 MAX_EXACT_BATCHES = 100
 """Up to this many unfinished batches, `stats` reads them all and counts exactly."""
-
-MAX_EXACT_BATCHES_IN_BULK = 3000
-"""The same limit for a store that reads in bulk."""
-
-MAX_DECODED_TASKS = 10_000
-"""Above `MAX_EXACT_BATCHES`, a count is estimated if it would have to decode more tasks than this.
-Otherwise, each refresh of the dashboard could take seconds of CPU time."""
-
-_MIXED_BATCHES = ObjectFilter(words=[[b"schedule_at", f'"{FLAT_KEYS}",'.encode()]])
-"""Finds the batches whose tasks may differ in due time, or use a feature such as dependencies."""
 
 LATE_SAMPLE_BATCHES = 20
 """How many batches with a past deadline are sampled if there are too many to read."""
@@ -75,61 +58,47 @@ ENDED_COUNT_WINDOW = timedelta(days=1)
 
 
 def count_tasks(
-    ledger: Ledger,
-    workers: Collection[WorkerRecord],
+    counter: TaskCounter,
+    count_unfinished: Callable[[TaskCounter], None],
+    count_ended: Callable[[TaskCounter], None],
     queue_by_type: Mapping[str, str],
-    only: QueueFilter | None = None,
-    *,
-    is_quick: bool = False,
-    can_sample_ended: bool = False,
-    announce_reads: Callable[[int], object] = lambda _: None,
-    on_ended: Callable[[Task], object] = lambda _: None,
+    only: QueueFilter | None,
 ) -> Stats:
-    """Count unfinished tasks, and the tasks that ended in the last day.
+    """Count unfinished tasks, and the tasks that ended in the last day, with a store's two methods.
 
-    `only` restricts the tasks, workers, limits and pauses to some queues. `is_quick` bounds the
-    requests, for a view that refreshes constantly. `can_sample_ended` bounds only the requests for
-    ended tasks, so that no unfinished task is overlooked. An exact count first calls
-    `announce_reads` with the number of ended batches that it will read. `on_ended` is called with
-    each ended task that is read.
+    `only` restricts the tasks, workers, limits and pauses to some queues.
     """
-    if isinstance(ledger.store, SqlStore):
-        is_quick = can_sample_ended = False
-    census = _TaskCounter(ledger, ledger.now(), workers, is_quick)
-    alive = [record for record in workers if not record.is_lapsed_at(census.now)]
+    ledger = counter.ledger
     if only:
-        census.tally = Tally(only.matches)
+        counter.tally = Tally(only.matches)
         queue_by_type = {key: name for key, name in queue_by_type.items() if name in only.names}
-    census.count_unfinished()
-    unfinished = census.tally.unfinished_by_type()
+    count_unfinished(counter)
+    unfinished = counter.tally.unfinished_by_type()
+    alive = counter.live_workers
     limits, other_limits = read_busiest_limits(
-        ledger, census.tally.ready_count_by_limit, census.tally.name_by_limit, alive, census.now
+        ledger, counter.tally.ready_count_by_limit, counter.tally.name_by_limit, alive, counter.now
     )
-    census.count_ended(
-        listing.MAX_FIRST_PAGE_REQUESTS - len(limits) - census.late_sample_requests,
-        announce_reads,
-        on_ended,
-        can_sample=is_quick or can_sample_ended,
-    )
+    counter.spent_requests += len(limits)
+    count_ended(counter)
     running = sum(backlog.running for backlog in unfinished.values())
-    by_name = census.tally.by_name()
+    by_name = counter.tally.by_name()
     pending_types = {counts.task_type for counts in by_name if counts.unfinished.pending}
     served_types = {task_type for record in alive for task_type in record.task_types}
     paused = ledger.control.read().paused
     found = Stats(
         unfinished=unfinished,
-        running=running + census.running_of_unknown_type,
+        running=running + counter.running_of_unknown_type,
         workers=len(alive),
-        ended=census.tally.ended_by_type(),
+        ended=counter.tally.ended_by_type(),
         paused=tuple(paused),
         paused_until=pause_ends(paused),
-        is_estimate=census.is_estimate,
+        is_estimate=counter.is_estimate,
         by_name=by_name,
         unserved=tuple(sorted(pending_types - served_types)),
         limits=limits,
         other_limits=other_limits,
-        sampled=tuple(census.sampled),
-        cut=tuple(census.cut),
+        sampled=tuple(counter.sampled),
+        cut=tuple(counter.cut),
         queue_by_type=queue_by_type,
     )
     return _restricted_to_queues(found, only, alive) if only else found
@@ -160,47 +129,33 @@ def _restricted_to_queues(found: Stats, only: QueueFilter, alive: Iterable[Worke
     )
 
 
-def count_late(ledger: Ledger, wanted: Selection) -> LateCount:
-    """Count the tasks past their deadline that will match `wanted` once a sweep expires them."""
-    if TaskStatus.EXPIRED not in wanted.statuses or TaskStatus.PENDING in wanted.statuses:
-        return LateCount()
+def count_late(ledger: Ledger, wanted: Selection, reads: int | None = None) -> LateCount:
+    """Count the late tasks that will match `wanted`, by reading up to `reads` overdue batches."""
     now = ledger.now()
-    is_sql = isinstance(ledger.store, SqlStore)
-    by_name = Selection(statuses=wanted.statuses, task_type=wanted.task_type, queues=wanted.queues)
-    if is_sql and wanted == by_name:
-        census = _TaskCounter(ledger, now, tuple(ledger.workers.all()), is_quick=True)
-        census.count_unfinished()
-        number = sum(
-            counts.unfinished.late
-            for counts in census.tally.by_name()
-            if counts.unfinished.late
-            and wanted.matches_name(counts.task_type, counts.name)
-            and wanted.matches_queue(counts.task_type)
-        )
-        return LateCount(
-            number, has_workers=not all(each.is_lapsed_at(now) for each in census.workers)
-        )
     last = minute_of(now + PARK_AHEAD_BY)
     due = takewhile(lambda listed: listed.entry.minute <= last, ledger.entries())
     entries = [each.entry for each in islice(due, QUICK_COUNT_DUE_KEYS)]
-    if is_sql:
-        reads = PAGE
-    elif len(entries) <= MAX_EXACT_BATCHES:
-        reads = MAX_EXACT_BATCHES
-    else:
-        reads = LATE_SAMPLE_BATCHES
+    if reads is None:
+        reads = MAX_EXACT_BATCHES if len(entries) <= MAX_EXACT_BATCHES else LATE_SAMPLE_BATCHES
     found = _count_late_by_batch(ledger, now, entries, wanted, reads)
     return LateCount(found.total(), len(found) > reads, len(entries) == QUICK_COUNT_DUE_KEYS)
 
 
 @define
-class _TaskCounter:
-    """The state of one count: the numbers so far, and how exact they are."""
+class TaskCounter:
+    """One count: its numbers, how exact they are, and the steps that all kinds of store share."""
 
     ledger: Ledger
     now: datetime
     workers: Collection[WorkerRecord]
-    is_quick: bool
+    is_quick: bool = False
+    """Whether to bound the requests for unfinished tasks, for a view that refreshes constantly."""
+    can_sample_ended: bool = False
+    """Whether to bound the requests for ended tasks."""
+    announce_reads: Callable[[int], object] = lambda _: None
+    """Is told how many ended batches an exact count is about to read one by one."""
+    on_ended: Callable[[Task], object] = lambda _: None
+    """Is called with each ended task that is read."""
     tally: Tally = field(factory=Tally)
     is_estimate: bool = False
     sampled: list[TaskStatus] = field(factory=list)
@@ -208,78 +163,33 @@ class _TaskCounter:
     running_of_unknown_type: int = 0
     """Running tasks that are known only from heartbeats, which do not tell their type."""
     listed_keys: int = 0
-    """How many index keys have been listed so far, if the count limits its requests
-    (`is_quick`)."""
-    late_sample_requests: int = 0
-    """An upper bound for the requests spent on sampling late batches."""
+    """How many index keys have been listed so far, if the count `is_quick`."""
+    spent_requests: int = 0
+    """An upper bound for the requests spent on sampling late batches and reading limits."""
 
-    def count_unfinished(self) -> None:
-        entries = (found.entry for found in self.ledger.entries())
-        bulk_reads = abilities_of(self.ledger.store).bulk_reads
-        most = MAX_EXACT_BATCHES_IN_BULK if bulk_reads else MAX_EXACT_BATCHES
-        first = list(islice(entries, most + 1))
-        if bulk_reads and len(first) <= most:
-            if not self._count_in_bulk(bulk_reads, first):
-                self.tally = self.tally.empty_copy()
-                self._estimate_from_index(first)
-        elif len(first) <= most:
-            self._count_by_reading({entry.batch_id for entry in first})
-        elif isinstance(self.ledger.store, SqlStore):
-            self._count_by_reading(sql.count_unfinished(self.ledger.store, self.tally, self.now))
-        else:
-            every = chain(first, entries)
-            self._estimate_from_index(self._sample_entries(every) if self.is_quick else every)
+    @property
+    def live_workers(self) -> list[WorkerRecord]:
+        """The workers whose leases have not lapsed."""
+        return [record for record in self.workers if not record.is_lapsed_at(self.now)]
 
-    def _count_by_reading(self, batch_ids: Collection[str]) -> None:
+    def count_by_reading(self, batch_ids: Collection[str]) -> None:
+        """Read batches one by one, and count their unfinished tasks."""
         read = partial(listing.read_batch, self.ledger)
         for batch in act_on_each(read, sorted(batch_ids), name="stats"):
-            self._count_batch(batch)
+            self.count_batch(batch)
 
-    def _count_batch(self, batch: Batch | None) -> None:
+    def count_batch(self, batch: Batch | None) -> None:
+        """Count the unfinished tasks of a batch."""
         if batch is not None and batch.unfinished:
             leases = {record.id: record.lease_expires_at for record in self.workers}
             backlog = Backlog(batch.task_type)
             backlog.count_batch(batch, self.now, leases)
             self.tally.add(backlog, batch.name, entry_of(batch).limit)
 
-    def _count_in_bulk(self, bulk_reads: BulkReads, entries: list[Entry]) -> bool:
-        """Count exactly, but don't download a backlog of new batches whose keys say enough.
-
-        Return False, and leave the tally incomplete, if there are too many tasks to decode.
-        """
-        clear_keys = set()
-        tasks_left = math.inf
-        if len(entries) > MAX_EXACT_BATCHES:
-            tasks_left = MAX_DECODED_TASKS
-            clear_keys = {entry.key for entry in entries if self._may_count_by_key(entry)}
-            clear_keys -= {each.key for each in bulk_reads.search(keys.READY, _MIXED_BATCHES)}
-        distinct = {entry.batch_id: entry for entry in entries}.values()
-        if sum(entry.count for entry in distinct if entry.key not in clear_keys) > tasks_left:
-            return False
-        candidates = [
-            CandidateBatch(entry.batch_id, self.now, entry, needs_object=entry.key in clear_keys)
-            for entry in distinct
-        ]
-        batches = read_batches(self.ledger, bulk_reads, candidates)
-        for entry, (batch, _) in zip(distinct, batches, strict=True):
-            # The keys don't show which batches have changed, or how many finished tasks they hold.
-            tasks_left -= len(batch.tasks) if batch else 0
-            if tasks_left < 0:
-                return False
-            self._count_batch(batch)
-            if batch is None and entry.key in clear_keys:
-                backlog = Backlog(entry.task_type)
-                backlog.count(entry, self.now)
-                self.tally.add(backlog, entry.name, entry.limit)
-        return True
-
-    def _may_count_by_key(self, entry: Entry) -> bool:
-        # Keys in older formats lack the exact due time, or the name of the Django function.
-        is_older = entry.micros is None or entry.name.startswith(DJANGO_PREFIX)
-        return entry.is_first and not is_older and not may_be_late(entry, self.now + NEAR_DEADLINE)
-
-    def _sample_entries(self, entries: Iterator[Entry]) -> list[Entry]:
-        """Return the oldest entries, plus the next ones to come due. Skip those in between."""
+    def sample_entries(self, entries: Iterator[Entry]) -> Iterable[Entry]:
+        """Return all entries, or if the count is quick, the oldest and the next to come due."""
+        if not self.is_quick:
+            return entries
         found = list(islice(entries, QUICK_COUNT_DUE_KEYS))
         if len(found) == QUICK_COUNT_DUE_KEYS:
             self.cut.append(TaskStatus.PENDING)
@@ -299,16 +209,15 @@ class _TaskCounter:
                 yield entry, 0
         everything = Selection.of({})
         found = _count_late_by_batch(self.ledger, self.now, past, everything, LATE_SAMPLE_BATCHES)
-        self.late_sample_requests = 2 * min(len(found), LATE_SAMPLE_BATCHES)
+        self.spent_requests += 2 * min(len(found), LATE_SAMPLE_BATCHES)
         for entry in past:
             yield entry, found.pop(entry.batch_id, 0)  # once, though a batch may have two entries
 
-    def _estimate_from_index(self, entries: Iterable[Entry]) -> None:
+    def estimate_from_index(self, entries: Iterable[Entry]) -> None:
         """Count from the index, and take the running tasks from live workers' heartbeats."""
         self.is_estimate = True
         now = self.now
-        alive = (each for each in self.workers if not each.is_lapsed_at(now))
-        reported = {task_id: each for each in alive for task_id in each.running}
+        reported = {task_id: each for each in self.live_workers for task_id in each.running}
         running = Counter(map(keys.batch_id_of_task, reported))
         started: dict[str, Counts] = {}  # by batch, which may have an old entry beside its own
         seen: set[tuple[str, int]] = set()
@@ -339,46 +248,42 @@ class _TaskCounter:
             else:
                 counts.unfinished.running += 1
 
-    def count_ended(
-        self,
-        requests: int,
-        announce_reads: Callable[[int], object],
-        on_ended: Callable[[Task], object],
-        *,
-        can_sample: bool,
-    ) -> None:
-        store = self.ledger.store
-        index = EndedIndex(self.ledger)
+    def list_ended(self, status: TaskStatus) -> list[ListedEnded]:
+        """List the last day's `ended` keys of a status; only the newest if the count may sample."""
+        most = QUICK_COUNT_ENDED_KEYS if self.can_sample_ended else None
         since = minute_of(self.now - ENDED_COUNT_WINDOW)
-        found = {}
-        for status in INDEXED_STATUSES:
-            if isinstance(store, SqlStore) and sql.has_more_keys_than(
-                store, keys.ended_prefix(status), MAX_EXACT_BATCHES
-            ):
-                sql.count_ended(store, self.tally, status, since)
-            else:
-                most = QUICK_COUNT_ENDED_KEYS if can_sample else None
-                found[status] = list(islice(index.walk(status, since), most))
-                if len(found[status]) == most:
-                    self.cut.append(status)
+        listed = list(islice(EndedIndex(self.ledger).walk(status, since), most))
+        if len(listed) == most:
+            self.cut.append(status)
+        return listed
+
+    def read_ended(
+        self,
+        found: Mapping[TaskStatus, list[ListedEnded]],
+        tasks_of_each: Callable[[Iterator[ListedEnded]], Iterable[Task]],
+        *,
+        is_announced: bool = True,
+    ) -> None:
+        """Count the tasks under `ended` keys, or extrapolate from a sample if the count may."""
         key_count = sum(map(len, found.values()))
-        if not (can_sample or abilities_of(store).bulk_reads):
-            announce_reads(key_count)
-        reads = requests - (self.listed_keys + key_count) // PAGE
+        if is_announced and not self.can_sample_ended:
+            self.announce_reads(key_count)
+        pages = (self.listed_keys + key_count) // PAGE
+        reads = listing.MAX_FIRST_PAGE_REQUESTS - self.spent_requests - pages
         # The rarest status first: what it does not need of its share is left for the others.
         rarest_first = sorted(found, key=lambda status: len(found[status]))
         for number, status in enumerate(rarest_first):
             listed = found[status]
             share = reads // (len(found) - number)
-            size = min(len(listed), share) if can_sample else len(listed)
+            size = min(len(listed), share) if self.can_sample_ended else len(listed)
             reads -= size
             if size < len(listed):
                 self.sampled.append(status)
             sample = (listed[step * len(listed) // size] for step in range(size))
             counts: Counter[tuple[str, str]] = Counter()
-            for task in index.tasks_of_each(sample):
+            for task in tasks_of_each(sample):
                 counts[task.task_type, task.name] += 1
-                on_ended(task)
+                self.on_ended(task)
             for names, seen in counts.items():
                 self.tally.counts_of(*names).ended[status] += round(seen * len(listed) / size)
 

@@ -18,9 +18,10 @@ from attrs import evolve
 from buquet.client import hints
 from buquet.client.query import counting, listing
 from buquet.client.query.arguments import HandlerLookup
-from buquet.client.query.budget import needs_budget
+from buquet.client.query.by_key.queries import KeyQueries
+from buquet.client.query.by_sql.queries import SqlQueries
 from buquet.client.query.changes import BatchChanges
-from buquet.client.query.estimate import estimate_list
+from buquet.client.query.in_bulk.queries import BulkQueries
 from buquet.client.query.read_ahead import read_each, reading_threads
 from buquet.client.query.selection import Filters, QueueFilter, Selection
 from buquet.client.query.stats import LateCount, LimitUse, Stats
@@ -34,6 +35,8 @@ from buquet.core.schedule import Schedule
 from buquet.errors import DamagedObject, InvalidOptions, TaskNotFound, shortened
 from buquet.ledger.ledger import Ledger
 from buquet.store import walk
+from buquet.store.abilities import abilities_of
+from buquet.store.base import SqlStore
 
 MAX_READS_FOR_TASK_NAMES = 20
 """How many batches a view may read to find the task names that older workers do not report."""
@@ -61,6 +64,15 @@ class NotAnId(TaskNotFound):
         )
 
 
+def queries_for(ledger: Ledger) -> KeyQueries | BulkQueries | SqlQueries:
+    """Choose how to find and count the tasks in a store. All three have the same methods."""
+    if isinstance(ledger.store, SqlStore):
+        return SqlQueries(ledger, ledger.store)
+    if bulk_reads := abilities_of(ledger.store).bulk_reads:
+        return BulkQueries(ledger, bulk_reads)
+    return KeyQueries(ledger)
+
+
 class Inspector:
     """The queries that the command line and the dashboard need beyond those of `Queue`.
 
@@ -74,6 +86,7 @@ class Inspector:
         handler_of: HandlerLookup,
     ) -> None:
         self._ledger = ledger
+        self.queries = queries_for(ledger)
         self._handler_of = handler_of
         self.declared_queues = declared_queues
         """Returns the queue names of the types whose functions this process knows."""
@@ -202,18 +215,21 @@ class Inspector:
         most_requests: float = math.inf,
         advance: Callable[[int], object] = lambda _: None,
     ) -> listing.Search:
-        """Search for the selected tasks, last changed first. `advance` counts the batches read."""
-        return listing.Search(self._ledger, wanted, most_requests, advance)
+        """Search for the selected tasks, last changed first. `advance` counts the batches read.
+
+        `most_requests` applies only to a store that takes a request for each batch.
+        """
+        return self.queries.search(wanted, most_requests, advance)
 
     def estimate_list(self, wanted: Selection) -> tuple[int, dict[str, int]]:
         """Estimate the batches and requests of a whole list; none where reads are cheap."""
-        if not needs_budget(self._ledger.store):
-            return 0, {}
-        return estimate_list(self._ledger, wanted)
+        return self.queries.estimate_list(wanted)
 
     def count_late(self, wanted: Selection) -> LateCount:
         """Count the late tasks that will match a selection once a sweep has expired them."""
-        return counting.count_late(self._ledger, wanted)
+        if TaskStatus.EXPIRED not in wanted.statuses or TaskStatus.PENDING in wanted.statuses:
+            return LateCount()
+        return self.queries.count_late(wanted)
 
     def tree(self, task: Task) -> Node:
         """Read a task's dependencies recursively, up to a limit."""
@@ -293,7 +309,7 @@ class Inspector:
         """Count the queue's tasks. `workers` are the worker records that the caller has read.
 
         `only` restricts the count to some named queues. `known` is the result of `queue_by_type`,
-        if the caller already has it. For the other arguments, see `counting.count_tasks`.
+        if the caller already has it. For the other arguments, see `counting.TaskCounter`.
 
         Raises:
             InvalidOptions: if the types of a wanted queue are not known, unless the count is quick.
@@ -302,15 +318,17 @@ class Inspector:
             known = only.queue_by_type
         elif not known:
             known = self.queue_by_type(workers)
-        found = counting.count_tasks(
+        counter = counting.TaskCounter(
             self._ledger,
+            self._ledger.now(),
             workers,
-            known,
-            only,
             is_quick=is_quick,
-            can_sample_ended=can_sample_ended,
+            can_sample_ended=is_quick or can_sample_ended,
             announce_reads=announce_reads,
             on_ended=on_ended,
+        )
+        found = counting.count_tasks(
+            counter, self.queries.count_unfinished, self.queries.count_ended, known, only
         )
         if only and not is_quick:
             only.require_known()

@@ -11,9 +11,8 @@ from typing import cast
 
 from attrs import define, field
 
-from buquet.client.query.bulk import PrefetchedStore
 from buquet.client.query.candidates import MODIFIED_TIME_TOLERANCE
-from buquet.client.query.read_ahead import ReadAhead
+from buquet.client.query.read_ahead import PrefetchedStore, ReadAhead
 from buquet.core import keys
 from buquet.core.keys import Entry
 from buquet.core.records import WorkerRecord

@@ -14,11 +14,12 @@ from functools import cached_property
 from itertools import takewhile
 from operator import attrgetter
 
-from attrs import define, evolve, field
+from attrs import define, field
 
 from buquet.client.query.candidates import (
     MODIFIED_TIME_TOLERANCE,
     CandidateBatch,
+    JournalProgress,
     KeyLister,
     candidates_of,
     earliest_write,
@@ -31,7 +32,6 @@ from buquet.client.query.started import (
     MAX_PROBED_BATCHES,
     likely_started,
     may_be_started,
-    probe,
     running_batch_ids,
 )
 from buquet.clock import EPOCH
@@ -67,7 +67,7 @@ class ListedCandidates:
     """
 
     _ledger: Ledger
-    """Reads workers' records and probes batches. Neither counts toward the list's budget."""
+    """Reads workers' records, which don't count toward the list's budget."""
     _lister: KeyLister
     _records_ahead: ReadAhead
     _probed_ids: set[str] = field(factory=set, init=False)
@@ -155,13 +155,13 @@ class ListedCandidates:
             running = running_batch_ids(self._workers)
             batch_ids = set(likely_started(entries, running, now))
         self._probed_ids |= batch_ids
-        return probe(self._ledger, batch_ids)
+        return self._lister.scanner.probe(batch_ids)
 
     def _objects_of(self, batch_ids: Collection[str]) -> list[CandidateBatch]:
         """Return those of some batches that have an object, by their last change."""
         if len(batch_ids) > MAX_PROBED_BATCHES and self._lister.is_small:
             return [each for each in self._lister.objects if each.batch_id in batch_ids]
-        return probe(self._ledger, batch_ids)
+        return self._lister.scanner.probe(batch_ids)
 
     def _ended(self, earliest: datetime) -> list[Iterator[CandidateBatch]]:
         """Return the batches from the `ended` keys, with one iterator for each wanted status.
@@ -209,32 +209,23 @@ class ListedCandidates:
         walk over all keys is cheaper.
         """
         read_until = self._lister.store.latest()
-        seen_ids: set[str] = set()
-        requests = 0.0
-        entry_count = 0
+        progress = JournalProgress(self._unwanted_ids)
         for read_until, entries in reader:
             for entry in entries:
-                seen_ids.add(entry.batch_id)
+                progress.batch_ids.add(entry.batch_id)
                 if self._lister.wanted.may_match(entry):
                     yield CandidateBatch(entry.batch_id, read_until, needs_object=True)
                 elif is_entry_of_submit(entry):
                     # The entry is from the batch's first submit, so the batch has no earlier task
                     # of another type, as a unique key's batch otherwise could.
                     self._unwanted_ids.add(entry.batch_id)
-            requests += 1 if len(entries) > 1 else 1 / PAGE  # a single entry is in its record's key
-            entry_count += len(entries)
-            if not self._is_journal_useful(requests, len(seen_ids), entry_count):
+            # A single entry is in its record's key.
+            progress.requests += 1 if len(entries) > 1 else 1 / PAGE
+            progress.entry_count += len(entries)
+            if not self._lister.scanner.is_journal_useful(self._lister, progress):
                 break
         end = reader.earliest if reader.has_reached_earliest else read_until
         yield CandidateBatch(_JOURNAL_END, end)
-
-    def _is_journal_useful(self, requests: float, batch_count: int, entry_count: int) -> bool:
-        if self._lister.bulk_reads:
-            return not self._lister.is_search_cheaper(entry_count)
-        if requests <= len(self._unwanted_ids) + FEW_READS:
-            return True
-        # A large bucket may take a request for each batch, so that its age makes no list slower.
-        return not self._lister.is_small and requests <= batch_count + self._lister.walk_requests
 
     # --- tasks that would be hard to find among a backlog
 
@@ -271,11 +262,7 @@ class ListedCandidates:
                 yield self._likely_running(front)
             entries = (each.entry for each in lister.all_entries if each.entry)
             batch_ids = {entry.batch_id for entry in entries if may_be_started(entry, now)}
-            if lister.bulk_reads and not lister.is_search_cheaper(len(batch_ids)):
-                started = (each for each in lister.all_entries if each.batch_id in batch_ids)
-                yield (evolve(each, needs_object=True) for each in started)
-            else:
-                yield [each for each in lister.objects if each.batch_id in batch_ids]
+            yield lister.scanner.with_objects(lister, batch_ids)
 
     def _likely_running(self, front: list[CandidateBatch]) -> Iterator[CandidateBatch]:
         """Yield the batches that probably have running tasks.

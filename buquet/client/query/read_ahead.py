@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+import math
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TypeVar
 
 from attrs import define, field
 
 from buquet.concurrency.fan_out import DEFAULT_THREADS, act_on_each
 from buquet.store import MemoryStore, Store
-from buquet.store.base import SqlStore
+from buquet.store.base import SqlStore, Stored, StoreProxy
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -20,9 +21,6 @@ abandoned has wasted at most an eighth of its reads."""
 
 MAX_READS_PER_THREAD = 8
 """Limits a round, since all its batches are in memory together."""
-
-MAX_BULK_ROUND = 2000
-"""Limits a round that is read in bulk. Only one response is in memory at a time."""
 
 REQUESTS_PER_READ = 4
 """What a round allows for each batch. Rounds shrink to one batch as a budget of requests runs out,
@@ -52,8 +50,8 @@ class ReadAhead:
     """
 
     _threads: int
-    _requests_left: Callable[[], float]
-    _advance: Callable[[int], object]
+    _requests_left: Callable[[], float] = lambda: math.inf
+    advance: Callable[[int], object] = lambda _: None
     """Is called with the number of batches after each round."""
     _done: int = field(default=0, init=False)
 
@@ -74,13 +72,12 @@ class ReadAhead:
     def count(self, batches: int) -> None:
         """Note that some batches have been read."""
         self._done += batches
-        self._advance(batches)
+        self.advance(batches)
 
 
-class BulkReadAhead(ReadAhead):
-    """Sizes rounds that take one request each, and so should grow quickly."""
+class PrefetchedStore(StoreProxy):
+    """Answers `get` from the result of a bulk read."""
 
-    @property
-    def size(self) -> int:
-        """How many batches the next round should read."""
-        return min(1 + 3 * self._done, MAX_BULK_ROUND)
+    def __init__(self, store: Store, found: Mapping[str, Stored | None]) -> None:
+        super().__init__(store)
+        self.get = found.get

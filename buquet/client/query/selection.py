@@ -207,6 +207,11 @@ class Selection:
         """Whether the filters can match only tasks that are running or waiting for a retry."""
         return bool(self.retrying) or set(self.statuses) == {TaskStatus.RUNNING}
 
+    @property
+    def first_minute(self) -> int:
+        """The minute of `since`, in minutes since the epoch."""
+        return minute_of(self.since) if self.since else 0
+
     def may_match(self, entry: Entry) -> bool:
         """Return whether a batch may have matching tasks, judging only by its entry.
 

@@ -13,6 +13,13 @@ from attrs import define, field
 from buquet.clock import EPOCH
 from buquet.core.model import Task
 
+MAX_SORTED_COPIES = 200
+"""How many batches that look copied a list in a database sorts at a time.
+
+In a store that was copied object by object, the times of rows say nothing about their tasks. To get
+even the first page in order, a list would have to read every row.
+"""
+
 MAX_HELD_TASKS = 50_000
 """The most tasks that a list holds back, which bounds its memory."""
 

@@ -8,22 +8,13 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Collection, Iterable
 from datetime import datetime, timedelta
-from functools import partial
 from itertools import chain, islice, zip_longest
 from operator import attrgetter
 
-from buquet.client.query.bulk import read_batches
-from buquet.client.query.candidates import CandidateBatch, newest_first
-from buquet.client.query.read_ahead import read_each
-from buquet.clock import EPOCH
 from buquet.core import keys
 from buquet.core.index import PARK_AHEAD_BY
 from buquet.core.keys import Entry
-from buquet.core.model import Batch
 from buquet.core.records import WorkerRecord
-from buquet.ledger.ledger import Ledger
-from buquet.ledger.reader import SINGLE_BATCH_ERRORS
-from buquet.store.abilities import abilities_of
 
 MAX_PROBED_BATCHES = 48
 """How many unfinished batches a list reads to learn when they last changed. With the hundred reads
@@ -61,31 +52,3 @@ def likely_started(entries: Iterable[Entry], running: Collection[str], now: date
             groups[entry.count > 1, is_running or kind].append(entry.batch_id)
     in_turn = filter(None, chain.from_iterable(zip_longest(*groups.values())))
     return list(islice(dict.fromkeys(in_turn), MAX_PROBED_BATCHES))
-
-
-def probe(ledger: Ledger, batch_ids: Collection[str]) -> list[CandidateBatch]:
-    """Read batches, and return those that have an object, by their last change."""
-    if bulk_reads := abilities_of(ledger.store).bulk_reads:
-        candidates = [CandidateBatch(each, EPOCH, needs_object=True) for each in sorted(batch_ids)]
-        # Reading a batch again is cheap, and keeping all of them could take too much memory.
-        return newest_first(
-            CandidateBatch(batch.id, max(task.updated_at for task in batch.tasks))
-            for batch, _ in read_batches(ledger, bulk_reads, candidates)
-            if batch and batch.tasks
-        )
-    batches = read_each(ledger.store, partial(read_object, ledger), sorted(batch_ids))
-    return newest_first(
-        CandidateBatch(batch.id, max(task.updated_at for task in batch.tasks), batch=batch)
-        for batch in batches
-        if batch and batch.tasks
-    )
-
-
-def read_object(ledger: Ledger, batch_id: str) -> Batch | None:
-    """Read a batch's object; None if there is none, or if it can't be read, which is logged."""
-    try:
-        loaded = ledger.load_object(batch_id)
-    except SINGLE_BATCH_ERRORS as error:
-        ledger.log_skipped(batch_id, error)
-        return None
-    return loaded.batch if loaded else None

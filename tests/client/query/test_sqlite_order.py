@@ -15,7 +15,7 @@ from unittest import mock
 import pytest
 
 from buquet import PermanentError, Queue, Task, Worker, connect
-from buquet.client.query import listing, sql
+from buquet.client.query.by_sql import queries, sql
 from buquet.client.query.selection import Selection
 from buquet.clock import EPOCH
 from buquet.core import codec, index, keys
@@ -149,7 +149,7 @@ def test_a_long_list_holds_few_tasks_in_memory(
         gc.collect()
         return sum(type(each) is Task for each in gc.get_objects())
 
-    monkeypatch.setattr(listing, "TASKS_PER_ROUND", (5, 10))
+    monkeypatch.setattr(queries, "TASKS_PER_ROUND", (5, 10))
     ids = in_pairs(file, 100)
     before, tasks = count_tasks(), file.list()
 

@@ -12,6 +12,7 @@ import pytest
 from buquet import Queue, connect
 from buquet.cli.commands.doctor import examine_queue
 from buquet.cli.output import show
+from buquet.client.query.by_key.queries import KeyQueries
 from buquet.contrib.postgres import PostgresStore
 from buquet.dashboard import Dashboard, Viewer
 from buquet.store import MemoryStore, open_store
@@ -107,7 +108,7 @@ def test_notices_and_hints_mention_neither_buckets_nor_dollars(cli, url, queue, 
 
     outputs += [cli("report").output, cli("stats").output]
     outputs.append(cli("copy", "--dry-run", url, f"{url}?table=other").output)
-    monkeypatch.setattr("buquet.client.query.inspector.needs_budget", lambda _: True)
+    monkeypatch.setattr("buquet.client.query.inspector.queries_for", KeyQueries)
     outputs.append(cli("report").output)  # as on a plug-in's store without bulk reads
 
     assert "Reading about" not in outputs[2]

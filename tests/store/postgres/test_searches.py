@@ -10,6 +10,7 @@ import pytest
 
 from buquet import Queue, Worker, connect
 from buquet.client.query import counting
+from buquet.client.query.in_bulk import queries
 from buquet.clock import EPOCH
 from buquet.store.journal import START_KEY
 from buquet.store.postgres import PostgresStore
@@ -161,14 +162,14 @@ def decoded_sizes(monkeypatch):
     """Lower the limits for exact counts, and note the size of each batch that a count decodes."""
     sizes = []
 
-    def read_batches(*arguments, read=counting.read_batches):
+    def read_batches(*arguments, read=queries.read_batches):
         for batch, size in read(*arguments):
             sizes.append(len(batch.tasks) if batch else 0)
             yield batch, size
 
-    monkeypatch.setattr(counting, "read_batches", read_batches)
+    monkeypatch.setattr(queries, "read_batches", read_batches)
     monkeypatch.setattr(counting, "MAX_EXACT_BATCHES", 2)
-    monkeypatch.setattr(counting, "MAX_DECODED_TASKS", 20)
+    monkeypatch.setattr(queries, "MAX_DECODED_TASKS", 20)
     return sizes
 
 

@@ -1,4 +1,4 @@
-"""Finds and counts tasks with SQL queries, if the store is SQLite.
+"""The SQL queries that find and count tasks.
 
 The table is indexed by key, and its batches by their last change, unless the file is old and large.
 These queries read an object's body only if its key is not enough. They rely on the formats in
@@ -26,6 +26,7 @@ from buquet.client.query.candidates import (
     candidates_of,
 )
 from buquet.client.query.selection import Selection
+from buquet.client.query.sort_buffer import MAX_SORTED_COPIES
 from buquet.client.query.stats import Tally, may_be_late
 from buquet.client.query.words import header_spellings, required_words
 from buquet.clock import EPOCH
@@ -49,13 +50,6 @@ _ROWS_PER_ROUND = (RECENT_TASKS_TO_LIST, 10 * RECENT_TASKS_TO_LIST, 100 * RECENT
 """How many of the newest rows a list asks for, as its reader goes on, before it asks for all.
 
 Each round starts over: a cursor would miss batches that have changed in between.
-"""
-
-MAX_SORTED_COPIES = 200
-"""How many batches that look copied a list sorts at a time.
-
-In a store that was copied object by object, the times of rows say nothing about their tasks. To get
-even the first page in order, a list would have to read every row.
 """
 
 _BODY = "CAST(body AS TEXT)"
@@ -195,16 +189,15 @@ def _ended_minutes(store: SqlStore, wanted: Selection) -> Iterator[int]:
 
     A list of one such status starts with its newest keys. Any other list needs all at once.
     """
-    earliest = keys.minute_of(wanted.since) if wanted.since else 0
     status, *others = wanted.statuses
     if status in INDEXED_STATUSES and not others:
         for number in _ROWS_PER_ROUND:
             key = _key_at(store, keys.ended_prefix(status), number)
             ended = keys.parse_ended(key) if key else None
-            if ended is None or ended.minute <= earliest:
+            if ended is None or ended.minute <= wanted.first_minute:
                 break
             yield ended.minute
-    yield earliest
+    yield wanted.first_minute
 
 
 def _row_conditions(store: SqlStore, wanted: Selection, ended_since: int) -> Iterator[str]:

@@ -2,31 +2,37 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from itertools import chain, islice
 from typing import cast
 
 from buquet.client.query.candidates import CandidateBatch
+from buquet.client.query.listing import EndedIndex, ListedEnded, tasks_under
+from buquet.client.query.read_ahead import PrefetchedStore, ReadAhead
 from buquet.core import keys
 from buquet.core.model import Batch, Task, changed
 from buquet.errors import DamagedObject
 from buquet.ledger.ledger import Ledger
 from buquet.ledger.payloads import Payloads
 from buquet.ledger.reader import SINGLE_BATCH_ERRORS
-from buquet.store.base import Store, Stored, StoreProxy
+from buquet.store.base import Store
 from buquet.store.bulk_reads import BulkReads
 
 TASKS_PER_INPUT_READ = 500
 """How far a list looks ahead for large inputs that it can read together."""
 
+MAX_BULK_ROUND = 2000
+"""Limits a round that is read in bulk. Only one response is in memory at a time."""
 
-class PrefetchedStore(StoreProxy):
-    """Answers `get` from the result of a bulk read."""
 
-    def __init__(self, store: Store, found: Mapping[str, Stored | None]) -> None:
-        super().__init__(store)
-        self.get = found.get
+class BulkReadAhead(ReadAhead):
+    """Sizes rounds that take one request each, and so should grow quickly."""
+
+    @property
+    def size(self) -> int:
+        """How many batches the next round should read."""
+        return min(1 + 3 * self._done, MAX_BULK_ROUND)
 
 
 def read_batches(
@@ -57,6 +63,18 @@ def _keys_to_read(candidate: CandidateBatch) -> list[str]:
         # In the other order, a commit between two requests could hide the batch from both.
         return [candidate.entry.key, object_key]
     return [object_key]
+
+
+def read_ended_tasks(
+    ledger: Ledger, bulk_reads: BulkReads, index: EndedIndex, listed: Iterator[ListedEnded]
+) -> Iterator[Task]:
+    """Yield the tasks that some `ended` keys refer to."""
+    while page := list(islice(listed, MAX_BULK_ROUND)):
+        candidates = [CandidateBatch(key.batch_id, at, needs_object=True) for key, at in page]
+        batches = read_batches(ledger, bulk_reads, candidates)
+        for (key, modified), (batch, _) in zip(page, batches, strict=True):
+            found = tasks_under(key, batch.tasks if batch else ())
+            yield from found or index.tasks_of(key, modified)  # which deletes a stale key
 
 
 def with_inputs(store: Store, bulk_reads: BulkReads, tasks: Iterator[Task]) -> Iterator[Task]:

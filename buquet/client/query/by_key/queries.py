@@ -1,0 +1,135 @@
+"""Lists and counts tasks on a store that takes a request for each batch."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from datetime import timedelta
+from functools import partial
+from itertools import chain, islice
+from typing import cast
+
+from attrs import evolve, frozen
+
+from buquet.client.query import counting
+from buquet.client.query.budget import BudgetExhausted, MeteredStore
+from buquet.client.query.by_key.scanner import KeyScanner, read_object
+from buquet.client.query.candidates import (
+    CandidateBatch,
+    KeyLister,
+    candidates_of,
+    estimate_pages,
+)
+from buquet.client.query.counting import TaskCounter
+from buquet.client.query.listed import ListedCandidates
+from buquet.client.query.listing import (
+    MAX_SORTED_BATCHES,
+    EndedIndex,
+    Search,
+    read_batch,
+)
+from buquet.client.query.read_ahead import ReadAhead, reading_threads
+from buquet.client.query.selection import Selection
+from buquet.client.query.sort_buffer import SortBuffer
+from buquet.client.query.stats import LateCount
+from buquet.core import keys
+from buquet.core.index import INDEXED_STATUSES
+from buquet.core.model import Batch, Task, TaskStatus
+from buquet.ledger.ledger import Ledger
+from buquet.store import PAGE, Store, walk
+
+
+@frozen
+class KeyQueries:
+    """Finds and counts tasks by listing keys and reading objects."""
+
+    _ledger: Ledger
+    needs_budget = True
+
+    def search(
+        self, wanted: Selection, most_requests: float, advance: Callable[[int], object]
+    ) -> Search:
+        """Start a list, which stops after `most_requests` requests."""
+        meter = MeteredStore(self._ledger.store, most_requests)
+        ledger = self._ledger if math.isinf(most_requests) else Ledger(cast(Store, meter))
+        threads = reading_threads(self._ledger.store)
+        ahead = ReadAhead(threads, lambda: most_requests - meter.spent, advance)
+        return Search(self, wanted, ledger, meter, ahead)
+
+    def find_ended(self, search: Search, wanted: Selection, status: TaskStatus) -> Iterator[Task]:
+        """Follow the `ended` keys of a status, and read their batches."""
+        tasks = EndedIndex(search.ledger).tasks(status, wanted, search.ahead)
+        return search.matching(tasks, wanted)
+
+    def find_tasks(self, search: Search, wanted: Selection) -> Iterator[Task]:
+        """Read batches, newest first, and yield their matching tasks, last changed first.
+
+        A task is held back until no unread batch can have a newer one.
+        """
+        lister = KeyLister(search.ledger.store, wanted, search.meter, KeyScanner(self._ledger))
+        records_ahead = evolve(search.ahead, advance=lambda _: None)  # records aren't batches
+        held = SortBuffer(MAX_SORTED_BATCHES)
+        precision = timedelta(seconds=1)
+        with suppress(BudgetExhausted):
+            for candidates in search.rounds(ListedCandidates(self._ledger, lister, records_ahead)):
+                yield from held.release(after=candidates[0].modified - precision)
+                batches = search.ahead.read(partial(_read, search.ledger), candidates)
+                for candidate, batch in zip(candidates, batches, strict=True):
+                    if batch:
+                        is_counted = not self._ledger.journal or candidate.looks_copied(batch)
+                        held.add(search.matching(batch.tasks, wanted), is_counted=is_counted)
+                    yield from held.release(after=candidate.modified - precision)
+        yield from held.release(after=None)
+
+    def estimate_list(self, wanted: Selection) -> tuple[int, dict[str, int]]:
+        """Return about how many batches a list will read, and its requests by operation.
+
+        This lists the indexes, but only one page of the batches.
+        """
+        store = self._ledger.store
+        final = {each for each in wanted.statuses if each.is_final}
+        unfinished = objects = listed = 0
+        if len(final) < len(wanted.statuses):
+            listed = unfinished = sum(1 for _ in candidates_of(walk(store, keys.READY), wanted))
+        if final.issubset(INDEXED_STATUSES):
+            index = EndedIndex(self._ledger)
+            objects = sum(1 for status in final for _ in index.walk_selected(status, wanted))
+            listed += objects
+        else:
+            page = store.list(keys.BATCHES)  # a random sample
+            pages = estimate_pages(page)
+            objects = round(pages * sum(1 for _ in candidates_of(page, wanted)))
+            # The journal has at most a record for each batch.
+            listed += objects if self._ledger.journal and wanted.since else round(pages * len(page))
+        # A batch that exists only in its first entry takes two reads.
+        return unfinished + objects, {"get": 2 * unfinished + objects, "list": listed // PAGE + 1}
+
+    def count_unfinished(self, counter: TaskCounter) -> None:
+        """Read all unfinished batches if they are few, and otherwise estimate from their keys."""
+        entries = (listed.entry for listed in self._ledger.entries())
+        first = list(islice(entries, counting.MAX_EXACT_BATCHES + 1))
+        if len(first) <= counting.MAX_EXACT_BATCHES:
+            counter.count_by_reading({entry.batch_id for entry in first})
+        else:
+            counter.estimate_from_index(counter.sample_entries(chain(first, entries)))
+
+    def count_ended(self, counter: TaskCounter) -> None:
+        """Read the batches under the `ended` keys, or a sample of them."""
+        listed = {status: counter.list_ended(status) for status in INDEXED_STATUSES}
+        counter.read_ended(listed, EndedIndex(self._ledger).tasks_of_each)
+
+    def count_late(self, wanted: Selection) -> LateCount:
+        """Read the overdue batches, or a sample of them."""
+        return counting.count_late(self._ledger, wanted)
+
+    def count_ended_per_minute(self, _since: int) -> None:
+        """Return None, since completed tasks have no index, and reading them all is too slow."""
+
+
+def _read(ledger: Ledger, candidate: CandidateBatch) -> Batch | None:
+    if candidate.batch:
+        return candidate.batch
+    if candidate.needs_object:
+        return read_object(ledger, candidate.batch_id)
+    return read_batch(ledger, candidate.batch_id, candidate.entry)

@@ -1,0 +1,199 @@
+"""Lists and counts tasks on a store that has `BulkReads`."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Iterator
+from datetime import datetime
+from functools import partial
+from itertools import chain, islice
+
+from attrs import evolve, frozen
+
+from buquet.client.query import counting
+from buquet.client.query.budget import MeteredStore
+from buquet.client.query.candidates import (
+    CandidateBatch,
+    KeyLister,
+)
+from buquet.client.query.counting import TaskCounter
+from buquet.client.query.in_bulk.reads import (
+    BulkReadAhead,
+    read_batches,
+    read_ended_tasks,
+    with_inputs,
+)
+from buquet.client.query.in_bulk.scanner import BulkScanner, is_search_cheaper
+from buquet.client.query.listed import ListedCandidates
+from buquet.client.query.listing import (
+    EndedIndex,
+    ListedEnded,
+    Search,
+)
+from buquet.client.query.selection import Selection
+from buquet.client.query.sort_buffer import MAX_SORTED_COPIES, SortBuffer
+from buquet.client.query.stats import LateCount, may_be_late
+from buquet.core import keys
+from buquet.core.backlog import NEAR_DEADLINE, Backlog
+from buquet.core.calls import DJANGO_PREFIX
+from buquet.core.index import INDEXED_STATUSES
+from buquet.core.keys import Entry
+from buquet.core.model import FLAT_KEYS, Task, TaskStatus
+from buquet.ledger.ledger import Ledger
+from buquet.store import PAGE
+from buquet.store.bulk_reads import BulkReads, ObjectFilter
+
+MAX_EXACT_BATCHES_IN_BULK = 3000
+"""Up to this many unfinished batches, `stats` tries to count exactly."""
+
+MAX_DECODED_TASKS = 10_000
+"""Above `MAX_EXACT_BATCHES`, a count is estimated if it would have to decode more tasks than this.
+Otherwise, each refresh of the dashboard could take seconds of CPU time."""
+
+_MIXED_BATCHES = ObjectFilter(words=[[b"schedule_at", f'"{FLAT_KEYS}",'.encode()]])
+"""Finds the batches whose tasks may differ in due time, or use a feature such as dependencies."""
+
+
+@frozen
+class BulkQueries:
+    """Finds and counts tasks by reading many batches with each statement."""
+
+    _ledger: Ledger
+    _bulk_reads: BulkReads
+    needs_budget = False
+
+    def search(self, wanted: Selection, _most: float, advance: Callable[[int], object]) -> Search:
+        """Start a list, without a limit on its requests."""
+        ahead = BulkReadAhead(threads=1, advance=advance)
+        return Search(self, wanted, self._ledger, MeteredStore(self._ledger.store), ahead)
+
+    def find_ended(self, search: Search, wanted: Selection, status: TaskStatus) -> Iterator[Task]:
+        """Follow the newest `ended` keys of a status, and search for the rest if there are many."""
+        listed = EndedIndex(self._ledger).walk_selected(status, wanted)
+        return self._read(search, _ended_candidates(listed, self._lister(search, wanted)), wanted)
+
+    def find_tasks(self, search: Search, wanted: Selection) -> Iterator[Task]:
+        """Read the batches that the index, the journal and then a search lead to."""
+        lister = self._lister(search, wanted)
+        groups = ListedCandidates(self._ledger, lister, BulkReadAhead(threads=1))
+        return self._read(search, groups, wanted)
+
+    def _lister(self, search: Search, wanted: Selection) -> KeyLister:
+        scanner = BulkScanner(self._ledger, self._bulk_reads)
+        return KeyLister(self._ledger.store, wanted, search.meter, scanner)
+
+    def _read(
+        self, search: Search, groups: Iterable[Iterable[CandidateBatch]], wanted: Selection
+    ) -> Iterator[Task]:
+        """Yield the matching tasks of candidates, last changed first."""
+        # Large inputs are checked after sorting, so that those of many batches are read together.
+        without_input = evolve(wanted, input=None, arguments=None)
+
+        def may_match(task: Task) -> bool:
+            return (without_input if "input" in task.apart else wanted).matches(task)
+
+        def in_order() -> Iterator[Task]:
+            held = SortBuffer(MAX_SORTED_COPIES)
+            for candidates in search.rounds(groups):
+                batches = read_batches(self._ledger, self._bulk_reads, candidates)
+                for candidate in candidates:
+                    yield from held.release(after=candidate.modified)
+                    batch, size = next(batches)
+                    search.ahead.count(1)
+                    if batch and batch.tasks:
+                        held.add(
+                            filter(may_match, batch.tasks),
+                            is_counted=candidate.looks_copied(batch),
+                            bytes_per_task=size // len(batch.tasks),
+                        )
+            yield from held.release(after=None)
+
+        if wanted == without_input:
+            return in_order()
+        return search.matching(
+            with_inputs(self._ledger.store, self._bulk_reads, in_order()), wanted
+        )
+
+    def estimate_list(self, _wanted: Selection) -> tuple[int, dict[str, int]]:
+        """Return no batches and no requests, since a list is too cheap to warn of."""
+        return 0, {}
+
+    def count_unfinished(self, counter: TaskCounter) -> None:
+        """Count exactly, or estimate from the keys if there are too many batches or tasks."""
+        entries = (listed.entry for listed in self._ledger.entries())
+        first = list(islice(entries, MAX_EXACT_BATCHES_IN_BULK + 1))
+        if len(first) > MAX_EXACT_BATCHES_IN_BULK:
+            counter.estimate_from_index(counter.sample_entries(chain(first, entries)))
+        elif not self._count_exactly(counter, first):
+            counter.tally = counter.tally.empty_copy()
+            counter.estimate_from_index(first)
+
+    def _count_exactly(self, counter: TaskCounter, entries: list[Entry]) -> bool:
+        """Count exactly, but don't download a backlog of new batches whose keys say enough.
+
+        Return False, and leave the tally incomplete, if there are too many tasks to decode.
+        """
+        clear_keys = set()
+        tasks_left = math.inf
+        if len(entries) > counting.MAX_EXACT_BATCHES:
+            tasks_left = MAX_DECODED_TASKS
+            clear_keys = {entry.key for entry in entries if _may_count_by_key(entry, counter.now)}
+            clear_keys -= {each.key for each in self._bulk_reads.search(keys.READY, _MIXED_BATCHES)}
+        distinct = {entry.batch_id: entry for entry in entries}.values()
+        if sum(entry.count for entry in distinct if entry.key not in clear_keys) > tasks_left:
+            return False
+        candidates = [
+            CandidateBatch(entry.batch_id, counter.now, entry, needs_object=entry.key in clear_keys)
+            for entry in distinct
+        ]
+        batches = read_batches(self._ledger, self._bulk_reads, candidates)
+        for entry, (batch, _) in zip(distinct, batches, strict=True):
+            # The keys don't show which batches have changed, or how many finished tasks they hold.
+            tasks_left -= len(batch.tasks) if batch else 0
+            if tasks_left < 0:
+                return False
+            counter.count_batch(batch)
+            if batch is None and entry.key in clear_keys:
+                backlog = Backlog(entry.task_type)
+                backlog.count(entry, counter.now)
+                counter.tally.add(backlog, entry.name, entry.limit)
+        return True
+
+    def count_ended(self, counter: TaskCounter) -> None:
+        """Read the batches under the `ended` keys, or a sample of them."""
+        listed = {status: counter.list_ended(status) for status in INDEXED_STATUSES}
+        read = partial(read_ended_tasks, self._ledger, self._bulk_reads, EndedIndex(self._ledger))
+        counter.read_ended(listed, read, is_announced=False)
+
+    def count_late(self, wanted: Selection) -> LateCount:
+        """Read the overdue batches one by one, or a sample of them."""
+        return counting.count_late(self._ledger, wanted)
+
+    def count_ended_per_minute(self, _since: int) -> None:
+        """Return None, since the table has no index by time, and a search of it is too slow."""
+
+
+def _ended_candidates(
+    listed: Iterable[ListedEnded], lister: KeyLister
+) -> Iterator[Iterable[CandidateBatch]]:
+    """Yield the batches of the newest `ended` keys, and search for the rest if there are many."""
+    unread: list[CandidateBatch] = []
+    for count, (key, _) in enumerate(listed):
+        # A key's write time is only that of its first task.
+        minute_end = keys.time_of_epoch_minute(key.minute + 1)
+        if is_search_cheaper(lister, count):
+            # The keys of one minute are in no order, so leave this whole minute to the search.
+            yield [each for each in unread if each.modified > minute_end]
+            yield lister.objects
+            return
+        unread.append(CandidateBatch(key.batch_id, minute_end))
+        if len(unread) == PAGE:
+            yield unread
+            unread = []
+    yield unread
+
+
+def _may_count_by_key(entry: Entry, now: datetime) -> bool:
+    # Keys in older formats lack the exact due time, or the name of the Django function.
+    is_older = entry.micros is None or entry.name.startswith(DJANGO_PREFIX)
+    return entry.is_first and not is_older and not may_be_late(entry, now + NEAR_DEADLINE)
