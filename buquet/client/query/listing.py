@@ -12,7 +12,7 @@ from itertools import chain, groupby, islice
 from operator import itemgetter
 from typing import Protocol
 
-from attrs import define, evolve, field
+from attrs import Factory, define, evolve, field
 
 from buquet.client.query.budget import BudgetExhausted, MeteredStore
 from buquet.client.query.candidates import CandidateBatch
@@ -68,8 +68,9 @@ class Search:
     _wanted: Selection
     ledger: Ledger
     """If the list has a budget, this ledger reads through `meter`."""
-    meter: MeteredStore
     ahead: ReadAhead
+    meter: MeteredStore = Factory(lambda self: MeteredStore(self.ledger.store), takes_self=True)
+    """The list's budget of requests, which by default has no limit."""
     examined: int = field(default=0, init=False)
     """How many tasks have been read so far."""
 

@@ -55,7 +55,7 @@ class KeyQueries:
         ledger = self._ledger if math.isinf(most_requests) else Ledger(cast(Store, meter))
         threads = reading_threads(self._ledger.store)
         ahead = ReadAhead(threads, lambda: most_requests - meter.spent, advance)
-        return Search(self, wanted, ledger, meter, ahead)
+        return Search(self, wanted, ledger, ahead, meter)
 
     def find_ended(self, search: Search, wanted: Selection, status: TaskStatus) -> Iterator[Task]:
         """Follow the `ended` keys of a status, and read their batches."""

@@ -9,7 +9,6 @@ from itertools import chain, islice, repeat
 from attrs import frozen
 
 from buquet.client.query import counting
-from buquet.client.query.budget import MeteredStore
 from buquet.client.query.by_sql import sql
 from buquet.client.query.candidates import (
     CandidateBatch,
@@ -49,8 +48,7 @@ class SqlQueries:
 
     def search(self, wanted: Selection, _most: float, advance: Callable[[int], object]) -> Search:
         """Start a list, without a limit on its requests."""
-        ahead = ReadAhead(threads=1, advance=advance)
-        return Search(self, wanted, self._ledger, MeteredStore(self._ledger.store), ahead)
+        return Search(self, wanted, self._ledger, ReadAhead(threads=1, advance=advance))
 
     def find_ended(self, search: Search, wanted: Selection, status: TaskStatus) -> Iterator[Task]:
         """Follow the `ended` keys of a status if they are few, and otherwise use SQL."""

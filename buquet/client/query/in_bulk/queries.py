@@ -11,7 +11,6 @@ from itertools import chain, islice
 from attrs import evolve, frozen
 
 from buquet.client.query import counting
-from buquet.client.query.budget import MeteredStore
 from buquet.client.query.candidates import (
     CandidateBatch,
     KeyLister,
@@ -64,8 +63,7 @@ class BulkQueries:
 
     def search(self, wanted: Selection, _most: float, advance: Callable[[int], object]) -> Search:
         """Start a list, without a limit on its requests."""
-        ahead = BulkReadAhead(threads=1, advance=advance)
-        return Search(self, wanted, self._ledger, MeteredStore(self._ledger.store), ahead)
+        return Search(self, wanted, self._ledger, BulkReadAhead(threads=1, advance=advance))
 
     def find_ended(self, search: Search, wanted: Selection, status: TaskStatus) -> Iterator[Task]:
         """Follow the newest `ended` keys of a status, and search for the rest if there are many."""
