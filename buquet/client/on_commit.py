@@ -30,7 +30,7 @@ from buquet.errors import StoreError, StoreUnavailable, SubmitUnclear
 from buquet.ledger.compare_and_set import MAX_SENDS, RESEND_TIMEOUT_SECONDS
 from buquet.ledger.payloads import MAX_INLINE_BYTES
 from buquet.store.bucket import CLOCK_PROBE_KEY
-from buquet.store.location import is_bucket
+from buquet.store.location import has_round_trips
 from buquet.store.patience import new_operation, with_shared_deadline
 
 MAX_CALLS_IN_ORDER = 8
@@ -74,8 +74,8 @@ def batch_ids_of(item: Item) -> frozenset[str]:
 
 
 def is_remote(call: Call) -> bool:
-    """Return whether a call goes to a bucket, for a worker to run."""
-    return is_bucket(call.queue.store) and not call.queue.immediate
+    """Return whether a call goes to a remote store, for a worker to run."""
+    return has_round_trips(call.queue.store) and not call.queue.immediate
 
 
 def store_calls(calls: Sequence[Call], remote_count: int) -> None:

@@ -43,7 +43,7 @@ from buquet.ledger.reader import SINGLE_BATCH_ERRORS
 from buquet.pickles import public
 from buquet.store import PAGE, Listed, check_deleting, journal, walk
 from buquet.store.abilities import abilities_of
-from buquet.store.location import is_bucket
+from buquet.store.location import has_round_trips
 
 logger = logging.getLogger(__name__)
 
@@ -132,7 +132,7 @@ class Pruner:
         self._is_dry = is_dry
         self._check_store = cache(partial(check_deleting, ledger.store))
         # Only S3 servers differ in this, and the check would create a missing SQLite file.
-        self._may_warn = not is_dry and is_bucket(ledger.store)
+        self._may_warn = not is_dry and has_round_trips(ledger.store)
         self._remaining_keys: Iterator[Listed] = iter(())
         self._next_pass_at = EPOCH
         self._has_old_records = False

@@ -45,7 +45,7 @@ from buquet.ledger.control import pause_names
 from buquet.ledger.ledger import Ledger
 from buquet.store import Store, open_store
 from buquet.store.base import with_defaults
-from buquet.store.location import is_bucket
+from buquet.store.location import has_round_trips
 from buquet.store.names import redacted
 from buquet.store.patience import new_operation, with_shared_deadline
 from buquet.store.tracebacks import hiding_locals
@@ -115,7 +115,7 @@ class Queue:
         """The queue's `Schedules`, through which you manage recurring tasks."""
         self.opener: partial[Queue] | None = None
         """The call of `connect` that made the queue, for a child process to repeat."""
-        self._is_bucket = is_bucket(store)  # so that submits to SQLite need not be timed
+        self._is_remote = has_round_trips(store)  # so that submits to SQLite need not be timed
         self._coalescer = Coalescer(self.ledger)
         self._batching: set[object] = {self} if coalesce else set()
         """A token for each reason to coalesce submits: the option, and open `batching` blocks."""
@@ -193,7 +193,7 @@ class Queue:
                 )
                 if scheduled_for:
                     item = evolve(item, scheduled_for=scheduled_for)
-                started_at = self.store.clock.monotonic() if self._is_bucket else None
+                started_at = self.store.clock.monotonic() if self._is_remote else None
                 # In immediate mode each thread runs its own batches.
                 if self._batching and not (item.is_unique or item.needs or self.immediate):
                     submission.tasks = [self._coalescer.store(item)]

@@ -162,8 +162,8 @@ def full_url_at(options: Mapping[str, Any]) -> str:
     return plugin_url_in(options) or url_of(open_store(**options))
 
 
-def is_bucket(store: Store) -> bool:
-    """Return whether a store is known to be a bucket, so that each request takes a round trip."""
+def has_round_trips(store: Store) -> bool:
+    """Return whether each request is known to take a round trip, as on S3 and PostgreSQL."""
     return bool(getattr(store, "is_bucket", hasattr(store, "bucket")))
 
 

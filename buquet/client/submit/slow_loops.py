@@ -8,7 +8,7 @@ from itertools import count
 from typing import NamedTuple
 
 from buquet.store import Store
-from buquet.store.location import is_bucket
+from buquet.store.location import has_round_trips
 
 logger = logging.getLogger(__name__)
 
@@ -39,7 +39,7 @@ def end_loop(*_: object, **__: object) -> None:
 
 def note_submit(store: Store, name: str, started_at: float) -> None:
     """Count a single submit. Warn once in a process, if its thread has long done little else."""
-    if not is_bucket(store):
+    if not has_round_trips(store):
         return
     now = store.clock.monotonic()
     seconds = now - started_at
