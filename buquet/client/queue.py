@@ -13,6 +13,7 @@ from typing import Any, Literal, Self, Unpack, cast, overload
 
 from attrs import evolve
 
+from buquet.client import waiting
 from buquet.client.change import resubmit, update
 from buquet.client.change.actions import ACTIONS, action_named, bulk_change
 from buquet.client.change.replay import Replay, replay_with_dependents
@@ -21,7 +22,6 @@ from buquet.client.copy.passes import CopyReport, copy_queue
 from buquet.client.draining.loop import ImmediateMode
 from buquet.client.intake import Intake, NewTask
 from buquet.client.prune import ALL_ENDED, Pruner, PruneReport
-from buquet.client.query import waiting
 from buquet.client.query.inspector import Inspector
 from buquet.client.query.selection import Filters, MoreFilters, Selection, StatusName
 from buquet.client.query.stats import Stats
