@@ -13,6 +13,8 @@ import pytest
 from hypothesis import strategies as st
 
 from buquet import InvalidPayload, Limit, Queue, Registry, UniqueConflict, Worker
+from buquet.client.query.by_sql import sql
+from buquet.client.query.stats import Tally
 from buquet.core import defaults, keys
 from buquet.store.memory import MemoryStore
 from buquet.testing import assert_submitted
@@ -260,3 +262,18 @@ def test_schedule_is_saved_again_when_only_a_type_changes(tasks):
     for value in (str(ID), ID, str(ID)):
         schedules.save("daily", show.prepare(value), cron="@daily")
         assert received(tasks, schedules.trigger("daily")) == repr(value)
+
+
+def test_sqlite_counts_such_tasks_without_decoding_them(sqlite_queue):
+    tasks = Registry()
+    tasks.bind(sqlite_queue)
+    show = declare(tasks)
+    show.submit(ID, other=None)
+    first, _ = show.submit_many([{"value": ID}, {"value": DAY}])
+    show.using(depends_on=[first.id]).submit(ID)
+    tally = Tally()
+
+    left_to_read = sql.count_unfinished(sqlite_queue.store, tally, sqlite_queue.now())
+
+    assert not left_to_read
+    assert [counts.unfinished.pending for counts in tally.by_name()] == [4]

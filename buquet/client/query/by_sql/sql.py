@@ -35,7 +35,7 @@ from buquet.core.backlog import NEAR_DEADLINE, Backlog
 from buquet.core.calls import DJANGO_PREFIX, django_function_of, without_queue
 from buquet.core.index import INDEXED_STATUSES
 from buquet.core.keys import EndedKey, Entry
-from buquet.core.model import DEPENDENCIES, FLAT_KEYS, FORGET_INPUT, TaskStatus
+from buquet.core.model import DEPENDENCIES, FLAT_KEYS, FORGET_INPUT, TYPED_TEXT, TaskStatus
 from buquet.core.records import Ended
 from buquet.core.times import rfc3339
 from buquet.store import Listed
@@ -53,6 +53,14 @@ Each round starts over: a cursor would miss batches that have changed in between
 """
 
 _BODY = "CAST(body AS TEXT)"
+
+
+def _requires_only(*features: str) -> str:
+    """Return the condition that a batch has just these features. Typed inputs affect no count."""
+    start = '"requires":["' + '","'.join(features)
+    return f"""({_BODY} LIKE '%{start}"]%' OR {_BODY} LIKE '%{start}","{TYPED_TEXT}"]%')"""
+
+
 _IS_ENTRY_ROW = "key > 'ready/' AND key < 'ready0'"
 # A `+` keeps SQLite from using a term on the index, where it would read each row's body.
 # The first term is also the condition of the index by time.
@@ -64,12 +72,10 @@ _BATCH_OF_ENTRY = (
     f" {keys.ID_LENGTH})"
 )
 _IS_CHOSEN_KEY = "key IN (SELECT value FROM json_each(:chosen))"
-_REQUIRES_NO_EXTRA_FEATURES = f"""{_BODY} LIKE '%"requires":["{FLAT_KEYS}"]%'"""
-_REQUIRES_ONLY_DEPENDENCIES = f"""{_BODY} LIKE '%"requires":["{FLAT_KEYS}","{DEPENDENCIES}"]%'"""
-_REQUIRES_ONLY_FORGETTING = f"""{_BODY} LIKE '%"requires":["{FLAT_KEYS}","{FORGET_INPUT}"]%'"""
+_REQUIRES_NO_EXTRA_FEATURES = _requires_only(FLAT_KEYS)
 _IS_COUNTABLE_IN_SQL = (
-    f"({_REQUIRES_NO_EXTRA_FEATURES} OR {_REQUIRES_ONLY_DEPENDENCIES}"
-    f" OR {_REQUIRES_ONLY_FORGETTING})"
+    f"({_REQUIRES_NO_EXTRA_FEATURES} OR {_requires_only(FLAT_KEYS, DEPENDENCIES)}"
+    f" OR {_requires_only(FLAT_KEYS, FORGET_INPUT)})"
     f" AND {_BODY} NOT LIKE '%lease_id%'"
 )
 _BODY_JSON = f"CASE WHEN json_valid({_BODY}) THEN {_BODY} ELSE '{{}}' END"
