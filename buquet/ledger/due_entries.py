@@ -6,7 +6,7 @@ from datetime import timedelta
 
 from buquet.clock import EPOCH
 from buquet.core import keys
-from buquet.store.base import Listed, SqlStore
+from buquet.store.base import Listed, LocalSqlStore
 
 _SHARDS = ", ".join(f"('{digit}')" for digit in keys.SHARD_DIGITS)
 
@@ -18,7 +18,9 @@ IN_EACH_SHARD = f"""
 """  # noqa: S608 -- it is built from constants
 
 
-def select_due_entries(store: SqlStore, since: float, until: float, *, after: str) -> list[Listed]:
+def select_due_entries(
+    store: LocalSqlStore, since: float, until: float, *, after: str
+) -> list[Listed]:
     """Return the entries after a key that are due between two times, in the order of their keys."""
     rows: list[tuple[str, int]] = []
     for minute, first, end in keys.shard_ranges(since, until):

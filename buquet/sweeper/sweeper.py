@@ -20,7 +20,7 @@ from buquet.errors import BuquetError, StoreError
 from buquet.events import lazy_metrics
 from buquet.ledger.lock import Lock
 from buquet.pickles import public
-from buquet.store.base import SqlStore
+from buquet.store.base import LocalSqlStore
 from buquet.store.patience import without_retries
 from buquet.sweeper.catch_up import BacklogCatchUp
 from buquet.sweeper.choosing import Memory
@@ -233,7 +233,7 @@ class SweepRunner:
                 elif self._catch_up.take_turn():  # otherwise, another process is catching up
                     self._expire_backlog(report, ahead)
             self._ledger.recheck_unclear_commits()
-        if isinstance(self._ledger.store, SqlStore):
+        if isinstance(self._ledger.store, LocalSqlStore):
             self._ledger.store.add_time_index()
         return report
 

@@ -27,7 +27,7 @@ from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
 from buquet.store import Store
-from buquet.store.base import SqlStore
+from buquet.store.base import LocalSqlStore
 from buquet.store.names import OMISSION, full_url_of
 
 if sys.platform != "win32":
@@ -164,7 +164,7 @@ def _lock(file: BinaryIO) -> None:
 
 def _folders_of(store: Store, url: str) -> Iterator[_Folder]:
     """Yield the folders in which a queue's workers may keep their files, the best one first."""
-    if isinstance(store, SqlStore) and url.startswith("sqlite:///"):
+    if isinstance(store, LocalSqlStore) and url.startswith("sqlite:///"):
         from buquet.store.sqlite import disk  # noqa: PLC0415 -- Python may lack sqlite3
 
         file = Path(os.path.realpath(url.removeprefix("sqlite:///")))

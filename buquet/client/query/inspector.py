@@ -36,7 +36,7 @@ from buquet.errors import DamagedObject, InvalidOptions, TaskNotFound, shortened
 from buquet.ledger.ledger import Ledger
 from buquet.store import walk
 from buquet.store.abilities import abilities_of
-from buquet.store.base import SqlStore
+from buquet.store.base import LocalSqlStore
 
 MAX_READS_FOR_TASK_NAMES = 20
 """How many batches a view may read to find the task names that older workers do not report."""
@@ -66,7 +66,7 @@ class NotAnId(TaskNotFound):
 
 def queries_for(ledger: Ledger) -> KeyQueries | BulkQueries | SqlQueries:
     """Choose how to find and count the tasks in a store. All three have the same methods."""
-    if isinstance(ledger.store, SqlStore):
+    if isinstance(ledger.store, LocalSqlStore):
         return SqlQueries(ledger, ledger.store)
     if bulk_reads := abilities_of(ledger.store).bulk_reads:
         return BulkQueries(ledger, bulk_reads)

@@ -10,7 +10,7 @@ from attrs import define, field
 
 from buquet.concurrency.fan_out import DEFAULT_THREADS, act_on_each
 from buquet.store import MemoryStore, Store
-from buquet.store.base import SqlStore, Stored, StoreProxy
+from buquet.store.base import LocalSqlStore, Stored, StoreProxy
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -29,7 +29,7 @@ so that no race between threads decides where a list ends."""
 
 def reading_threads(store: Store) -> int:
     """Return how many threads should read a store. They help only while it waits for a network."""
-    return 1 if isinstance(store, SqlStore | MemoryStore) else DEFAULT_THREADS
+    return 1 if isinstance(store, LocalSqlStore | MemoryStore) else DEFAULT_THREADS
 
 
 def read_each(

@@ -18,7 +18,7 @@ from buquet.ledger.doorbell import DoorbellReading
 from buquet.ledger.due_entries import select_due_entries
 from buquet.ledger.ledger import Ledger
 from buquet.store.abilities import list_until
-from buquet.store.base import Listed, SqlStore
+from buquet.store.base import Listed, LocalSqlStore
 from buquet.system import MAX_MAIN_THREAD_WAIT_SECONDS
 from buquet.worker.claim.claims import Claims
 from buquet.worker.dispatcher import Dispatcher
@@ -246,7 +246,7 @@ class Poller:
         dispatcher = self._dispatcher
         store = self._ledger.store
         page: Sequence[Listed]
-        if request.due_between and isinstance(store, SqlStore):
+        if request.due_between and isinstance(store, LocalSqlStore):
             page = select_due_entries(store, *request.due_between, after=request.after)
         else:
             page = list_until(store, keys.READY, request.after, request.end, request.limit)

@@ -20,7 +20,7 @@ from buquet.events.hooks import HookCallers
 from buquet.handlers.hooks import TaskHooks
 from buquet.ledger.compare_and_set import FALSE_CONFLICT
 from buquet.store.abilities import abilities_of
-from buquet.store.base import SqlStore
+from buquet.store.base import LocalSqlStore
 from buquet.store.check import recheck_conditions
 from buquet.sweeper.sweeper import SweepRunner
 from buquet.worker.claim.claimed_batch import ClaimContext, ClaimedBatches
@@ -229,7 +229,7 @@ class Run:
             clock = self._ledger.store.clock
             retry_until_available(self.heartbeat.beat, clock, stop, self._ends_at)
             # Sweeps also add this index, but this worker may never sweep.
-            if isinstance(self._ledger.store, SqlStore):
+            if isinstance(self._ledger.store, LocalSqlStore):
                 self._ledger.store.add_time_index()
 
         burst = Burst(self._queue, self._context, self.poller, self.registration)

@@ -29,7 +29,7 @@ from buquet.core.model import Task, TaskStatus
 from buquet.core.records import Ended
 from buquet.ledger.ledger import Ledger
 from buquet.store import PAGE
-from buquet.store.base import SqlStore
+from buquet.store.base import LocalSqlStore
 
 TASKS_PER_ROUND = (1, 50, 150, 1000, 10_000)
 """How many tasks a list puts in order before it reads them. The last number repeats.
@@ -43,7 +43,7 @@ class SqlQueries:
     """Finds and counts tasks by querying the table that holds the objects."""
 
     _ledger: Ledger
-    _store: SqlStore
+    _store: LocalSqlStore
     needs_budget = False
 
     def search(self, wanted: Selection, _most: float, advance: Callable[[int], object]) -> Search:

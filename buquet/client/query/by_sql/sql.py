@@ -39,7 +39,7 @@ from buquet.core.model import DEPENDENCIES, FLAT_KEYS, FORGET_INPUT, TYPED_TEXT,
 from buquet.core.records import Ended
 from buquet.core.times import rfc3339
 from buquet.store import Listed
-from buquet.store.base import MAY_HAVE_ARCHIVED_TASKS, SqlStore
+from buquet.store.base import MAY_HAVE_ARCHIVED_TASKS, LocalSqlStore
 
 SCANNED_ROWS_PER_LOOKUP = 20
 """About how many rows a scan passes in the time of one lookup by key."""
@@ -83,12 +83,12 @@ _EACH_TASK = f"json_each({_BODY_JSON}, '$.tasks')"
 _NAME_FIELDS = "json_extract(value, '$.task_type', '$.function', '$.input.task', '$.queue_name')"
 
 
-def has_more_keys_than(store: SqlStore, prefix: str, number: int) -> bool:
+def has_more_keys_than(store: LocalSqlStore, prefix: str, number: int) -> bool:
     """Return whether there are more than `number` keys under a prefix."""
     return _key_at(store, prefix, number) is not None
 
 
-def _key_at(store: SqlStore, prefix: str, number: int) -> str | None:
+def _key_at(store: LocalSqlStore, prefix: str, number: int) -> str | None:
     """Return the key that follows the first `number` under a prefix; None if there is none."""
     query = "SELECT key FROM buquet_objects WHERE key > :prefix ORDER BY key LIMIT 1 OFFSET :number"
     rows = store.select(query, prefix=prefix, number=number)
@@ -109,7 +109,7 @@ class CandidateTask(NamedTuple):
     batch: CandidateBatch
 
 
-def candidate_tasks(store: SqlStore, wanted: Selection) -> Iterator[CandidateTask]:
+def candidate_tasks(store: LocalSqlStore, wanted: Selection) -> Iterator[CandidateTask]:
     """Iterate over the tasks that may match, last changed first.
 
     A batch may be written long after such a task has changed: for another task, or for a mark. So
@@ -135,7 +135,7 @@ def candidate_tasks(store: SqlStore, wanted: Selection) -> Iterator[CandidateTas
 
 
 def _skim(
-    store: SqlStore, batch: CandidateBatch, wanted: Selection
+    store: LocalSqlStore, batch: CandidateBatch, wanted: Selection
 ) -> tuple[dict[str, datetime], bool]:
     """Parse a batch as plain JSON, which is far quicker than decoding its tasks.
 
@@ -165,7 +165,7 @@ def _skim(
         return {batch.batch_id: batch.modified}, False
 
 
-def _candidate_batches(store: SqlStore, wanted: Selection) -> Iterator[CandidateBatch]:
+def _candidate_batches(store: LocalSqlStore, wanted: Selection) -> Iterator[CandidateBatch]:
     """Yield each batch that may match once, newest first.
 
     No matching task of a batch, or of a further one, has changed after the batch's `modified`.
@@ -190,7 +190,7 @@ def _candidate_batches(store: SqlStore, wanted: Selection) -> Iterator[Candidate
         ended_before = keys.time_of_epoch_minute(ended_since)
 
 
-def _ended_minutes(store: SqlStore, wanted: Selection) -> Iterator[int]:
+def _ended_minutes(store: LocalSqlStore, wanted: Selection) -> Iterator[int]:
     """Yield ever earlier minutes, back to which a list follows the `ended` keys.
 
     A list of one such status starts with its newest keys. Any other list needs all at once.
@@ -206,7 +206,7 @@ def _ended_minutes(store: SqlStore, wanted: Selection) -> Iterator[int]:
     yield wanted.first_minute
 
 
-def _row_conditions(store: SqlStore, wanted: Selection, ended_since: int) -> Iterator[str]:
+def _row_conditions(store: LocalSqlStore, wanted: Selection, ended_since: int) -> Iterator[str]:
     """Yield conditions for the rows that may hold tasks of the wanted statuses."""
     statuses = set(wanted.statuses)
     if TaskStatus.PENDING in statuses and not wanted.has_only_started_tasks:
@@ -257,12 +257,12 @@ def _body_contains(word: str) -> str:
     return f"{_BODY} LIKE '%{word}%'"
 
 
-def _unfinished_batches_condition(store: SqlStore) -> str:
+def _unfinished_batches_condition(store: LocalSqlStore) -> str:
     """Return an SQL condition that selects the rows of unfinished batches."""
     return _batches_condition(store, _BATCH_OF_ENTRY, _IS_ENTRY_ROW)
 
 
-def _ended_batches_condition(store: SqlStore, status: TaskStatus, since: int) -> str:
+def _ended_batches_condition(store: LocalSqlStore, status: TaskStatus, since: int) -> str:
     """Return a condition for the batches with tasks that ended in a status since a minute."""
     prefix = keys.ended_prefix(status)
     last = EndedKey(status, since, "~").key
@@ -271,7 +271,7 @@ def _ended_batches_condition(store: SqlStore, status: TaskStatus, since: int) ->
     return f"{batches} AND {_modified_since(keys.time_of_epoch_minute(since))}"  # it bounds a scan
 
 
-def _batches_condition(store: SqlStore, batch_id: str, where: str) -> str:
+def _batches_condition(store: LocalSqlStore, batch_id: str, where: str) -> str:
     """Return an SQL condition that selects the batches to which some index keys refer.
 
     `where` selects those keys, and the SQL expression `batch_id` extracts the id from each. A few
@@ -288,7 +288,7 @@ def _batches_condition(store: SqlStore, batch_id: str, where: str) -> str:
 # --- counts
 
 
-def count_ended(store: SqlStore, tally: Tally, status: TaskStatus, since: int) -> None:
+def count_ended(store: LocalSqlStore, tally: Tally, status: TaskStatus, since: int) -> None:
     """Count the tasks that ended in a status since a minute."""
     rows = store.select(
         f"SELECT {_NAME_FIELDS}, count(*)"
@@ -302,7 +302,7 @@ def count_ended(store: SqlStore, tally: Tally, status: TaskStatus, since: int) -
         tally.counts_of(*_type_and_name(names)).ended[status] += number
 
 
-def count_ended_per_minute(store: SqlStore, since: int) -> list[Ended]:
+def count_ended_per_minute(store: LocalSqlStore, since: int) -> list[Ended]:
     """Count the tasks that ended in each minute since one. Archived tasks count as they ended."""
     is_recent = _modified_since(keys.time_of_epoch_minute(since))
     # A failed task has a `completed_at` too. The LIMIT keeps SQLite from extracting a field twice.
@@ -324,7 +324,7 @@ def count_ended_per_minute(store: SqlStore, since: int) -> list[Ended]:
     return [Ended(minute, *counts) for minute, *counts in rows if minute and minute >= since]
 
 
-def count_unfinished(store: SqlStore, tally: Tally, now: datetime) -> set[str]:
+def count_unfinished(store: LocalSqlStore, tally: Tally, now: datetime) -> set[str]:
     """Count unfinished tasks into `tally`. Return the ids of the batches that SQL can't count.
 
     The caller must read those. They have running tasks, or use a feature other than dependencies
@@ -363,7 +363,7 @@ def count_unfinished(store: SqlStore, tally: Tally, now: datetime) -> set[str]:
 
 
 def _group_first_entries(
-    store: SqlStore, now: datetime, *, but: Container[object]
+    store: LocalSqlStore, now: datetime, *, but: Container[object]
 ) -> Iterator[tuple[Entry, list[str]]]:
     """Group the keys of first entries that differ only in batch id and time.
 
@@ -384,7 +384,7 @@ def _group_first_entries(
             yield entry, alike
 
 
-def _entries_with_mixed_times(store: SqlStore, entry_keys: list[str]) -> dict[str, bool]:
+def _entries_with_mixed_times(store: LocalSqlStore, entry_keys: list[str]) -> dict[str, bool]:
     """Find the first entries whose tasks may differ in due time or deadline.
 
     Return a map from each one's key to whether SQL can count its tasks.
@@ -401,7 +401,9 @@ def _entries_with_mixed_times(store: SqlStore, entry_keys: list[str]) -> dict[st
     return dict(rows)
 
 
-def _count_pending(store: SqlStore, tally: Tally, now: datetime, batch_keys: list[str]) -> None:
+def _count_pending(
+    store: LocalSqlStore, tally: Tally, now: datetime, batch_keys: list[str]
+) -> None:
     due = "json_extract(value, '$.available_at')"
     deadline = "json_extract(value, '$.expires_at')"
     rows = store.select(
