@@ -298,9 +298,12 @@ def test_burst_runs_a_crashed_task_that_is_its_only_task_without_delay(fleet, cr
 
 
 @pytest.mark.parametrize(
-    "settings", [{"max_tasks": 3}, {"max_time": timedelta(seconds=4)}, {}], ids=str
+    "settings",
+    [{"max_tasks": 3}, {"max_memory": 2}, {"max_time": timedelta(seconds=4)}, {}],
+    ids=str,
 )
-def test_suspect_runs_during_a_long_backlog_even_in_a_short_run(fleet, settings):
+def test_suspect_runs_during_a_long_backlog_even_in_a_short_run(fleet, settings, monkeypatch):
+    monkeypatch.setattr("buquet.worker.memory.resident_bytes", lambda: fleet.ended)
     suspect_id = submit_suspect(fleet, 0)
     fleet.submit_batch([1] * 100, ttl=86400)
     process, worker = fleet.add_worker(threads=1)
