@@ -1,4 +1,4 @@
-"""Worker processes with default settings on SeaweedFS: what they cost, and how long tasks wait."""
+"""Worker processes with default settings on SeaweedFS, and what their tasks cost."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
-from datetime import timedelta
 from pathlib import Path
 from threading import Event
 from time import perf_counter
@@ -16,46 +15,17 @@ from time import perf_counter
 from attrs import frozen
 
 from buquet import Queue
-from scripts.bench.figures import Figure, at_least, at_most
+from scripts.bench.figures import Figure, at_most
 from scripts.bench.processes import STARTS, await_true, worker
 from scripts.bench.s3_site import Site, dollars, site
 from scripts.bench.settings import Settings, folder
 from tests.support.s3_servers import new_prefix
 
-MONTH = 30 * 86400
-THREADS = 8
+TASKS_PER_SECOND = 5
+BACKLOG = 500
+BATCH = 100
 SETTLING = 20
 """Seconds for which new workers poll and read the roster more often."""
-
-
-@frozen
-class Workload:
-    """Tasks that arrive at random for a minute, or all at once. Each takes its time ± 50 %."""
-
-    name: str
-    workers: int
-    most: float
-    """The aim, in dollars a million; without steady work, a month."""
-    rate: float = 0
-    delay: float = 0
-    takes: float = 0.25
-    backlog: int = 0
-    batch_size: int = 1
-
-
-WORKLOADS = (
-    Workload("steady", 1, 18, rate=5),
-    Workload("batches", 1, 1.5, backlog=500, batch_size=100),
-    Workload("trickle", 4, 32, rate=0.2),
-    Workload("steady", 4, 18, rate=5),
-    Workload("idle", 16, 28),
-    Workload("steady", 16, 18, rate=5),
-    Workload("brisk", 16, 18, rate=20),
-    Workload("busy", 16, 18, rate=40),
-    Workload("delayed", 16, 28, rate=2, delay=10),
-    Workload("backlog", 16, 17, backlog=2000, takes=4),
-    Workload("batches", 16, 3, backlog=3000, takes=1, batch_size=100),
-)
 
 
 @frozen
@@ -102,54 +72,42 @@ def traffic(submit: Callable[[], str], rate: float, seconds: float) -> list[str]
 
 def measure(settings: Settings) -> Iterator[Figure]:
     """Run each workload once: it is an average over hundreds of tasks already."""
-    with site(settings.latency_ms) as place:
-        for workers in sorted({each.workers for each in WORKLOADS}):
-            with fleet_on(place, workers) as fleet:
-                Event().wait(SETTLING / 2)
-                fleet.queue.submit("noop", 0)  # new workers poll more until they hear a ring
-                Event().wait(SETTLING / 2)
-                for load in WORKLOADS:
-                    if load.workers == workers:
-                        run = _backlog if load.backlog else _steady
-                        yield from run(place, fleet, load, settings)
+    with site(settings.latency_ms) as place, fleet_on(place, 1) as fleet:
+        Event().wait(SETTLING / 2)
+        fleet.queue.submit("noop", 0)  # new workers poll more until they hear a ring
+        Event().wait(SETTLING / 2)
+        yield _steady(place, fleet, settings)
+        yield _backlog(place, fleet, settings)
 
 
-def _steady(place: Site, fleet: Fleet, load: Workload, settings: Settings) -> Iterator[Figure]:
+def _steady(place: Site, fleet: Fleet, settings: Settings) -> Figure:
     def submit() -> str:
-        takes = load.takes * random.uniform(0.5, 1.5)
-        return fleet.queue.submit("sleep", takes, delay=timedelta(seconds=load.delay)).id
+        return fleet.queue.submit("sleep", _task_seconds()).id
 
-    name, seconds = f"{load.name}-{load.workers}", settings.sized(60)
-    traffic(submit, load.rate, 5 + load.delay)  # until it flows
+    traffic(submit, TASKS_PER_SECOND, 5)  # until it flows
     before = place.wire.counted()
-    ids = traffic(submit, load.rate, seconds)
+    ids = traffic(submit, TASKS_PER_SECOND, settings.sized(60))
     requests = place.wire.counted() - before
     await_true(lambda: fleet.starts().keys() >= {*ids}, "The tasks run")
-    if load.rate < 1:
-        month = dollars(requests) / seconds * MONTH
-        yield Figure(what=name, unit="$/month", runs=(month,), aim=at_most(load.most))
-        return
-    yield _price(name, load, requests, len(ids))
-    waits = sorted(wait for wait, _ in map(fleet.starts().__getitem__, ids))
-    for part, most in ((50, 0.3), (99, 1)):
-        wait = waits[len(waits) * part // 100]
-        yield Figure(what=f"{name}: wait, p{part}", unit="s", runs=(wait,), aim=at_most(most))
+    return _price(f"{TASKS_PER_SECOND} single tasks per second", requests, len(ids), most=18)
 
 
-def _backlog(place: Site, fleet: Fleet, load: Workload, settings: Settings) -> Iterator[Figure]:
-    name, tasks = f"{load.name}-{load.workers}", settings.sized(load.backlog)
-    items = [("sleep", load.takes * random.uniform(0.5, 1.5)) for _ in range(tasks)]
-    before, begun = place.wire.counted(), perf_counter()
-    ids = {task.id for task in fleet.queue.submit_many(items, batch_size=load.batch_size)}
+def _backlog(place: Site, fleet: Fleet, settings: Settings) -> Figure:
+    items = [("sleep", _task_seconds()) for _ in range(settings.sized(BACKLOG))]
+    before = place.wire.counted()
+    ids = {task.id for task in fleet.queue.submit_many(items, batch_size=BATCH)}
     await_true(lambda: Event().wait(0.2) or fleet.starts().keys() >= ids, "The tasks run")
-    busy = tasks * load.takes / ((perf_counter() - begun) * load.workers * THREADS)
     Event().wait(0.5)  # for the last results
-    yield _price(name, load, place.wire.counted() - before, tasks)
-    yield Figure(what=f"{name}: threads busy", unit="%", runs=(100 * busy,), aim=at_least(85))
+    requests = place.wire.counted() - before
+    return _price(f"a backlog in batches of {BATCH}", requests, len(ids), most=1.5)
 
 
-def _price(name: str, load: Workload, requests: Counter[str], tasks: int) -> Figure:
+def _task_seconds() -> float:
+    return 0.25 * random.uniform(0.5, 1.5)
+
+
+def _price(what: str, requests: Counter[str], tasks: int, *, most: float) -> Figure:
     each = (f"{requests[kind] / tasks:.2f} {kind.upper()}" for kind in ("put", "list", "get"))
     million = dollars(requests) / tasks * 1e6
     note = f"{', '.join(each)} a task"
-    return Figure(what=name, unit="$/million", runs=(million,), aim=at_most(load.most), note=note)
+    return Figure(what=what, unit="$/million", runs=(million,), aim=at_most(most), note=note)

@@ -46,7 +46,8 @@ GROUPS: dict[str, Measure] = {
 }
 WORKLOADS: dict[str, Measure] = {
     **GROUPS,
-    "s3.throughput": s3.measure_throughput,
+    "urgent.deadlines": urgent.measure_deadlines,
+    "s3.throughput": s3.measure,
     "scale.overdue": overdue.measure,
     "postgres.polls": postgres.measure_polls,
     **postgres_load.parts(),

@@ -31,15 +31,15 @@ TASKS_PER_DAY = 500
 DAY = timedelta(days=1)
 
 
-def _last_50(queue: Queue, **filters: Any) -> object:
+def last_50(queue: Queue, **filters: Any) -> object:
     return [task.id for task in queue.list(limit=50, **filters)]
 
 
-def _of_a_day(queue: Queue, **filters: Any) -> object:
+def of_a_day(queue: Queue, **filters: Any) -> object:
     return [task.id for task in queue.list(since=queue.now() - DAY, **filters)]
 
 
-def _page(queue: Queue, path: str, query: str = "") -> object:
+def page(queue: Queue, path: str, query: str = "") -> object:
     def require_success(status: str, _headers: object) -> None:
         if not status.startswith("200"):
             raise RuntimeError(f"The dashboard has answered {path} with {status}.")
@@ -50,18 +50,12 @@ def _page(queue: Queue, path: str, query: str = "") -> object:
 
 
 QUESTIONS: dict[str, Callable[[Queue], object]] = {
-    "the last 50": _last_50,
-    **{
-        f"the last 50 {status}": partial(_last_50, status=status)
-        for status in ("completed", "failed", "expired", "cancelled", "archived", "pending")
-    },
-    "the last 50 of a type": partial(_last_50, task_type="mail"),
-    "an argument within a day": partial(_of_a_day, input={"user": 7}),
-    "a header within a day": partial(_of_a_day, with_headers={"user": "7"}),
-    "an error within a day": partial(_of_a_day, status="failed", error="no such"),
-    "the dashboard's overview": partial(_page, path="/"),
-    "the dashboard's list": partial(_page, path="/tasks"),
-    "the dashboard's report of a day": partial(_page, path="/report", query="since=1d"),
+    "the last 50": last_50,
+    "the last 50 expired": partial(last_50, status="expired"),
+    "the last 50 of a type": partial(last_50, task_type="mail"),
+    "a header within a day": partial(of_a_day, with_headers={"user": "7"}),
+    "the dashboard's list": partial(page, path="/tasks"),
+    "the dashboard's report of a day": partial(page, path="/report", query="since=1d"),
 }
 
 

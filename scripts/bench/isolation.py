@@ -16,7 +16,7 @@ from scripts.bench import redis_server
 from scripts.bench.figures import Beside, Figure, at_most, ratios
 from scripts.bench.race import Contestant, Times, install, race
 from scripts.bench.settings import Settings
-from scripts.bench.sqlite import DRAIN, Outcome, ourselves
+from scripts.bench.sqlite import ourselves
 
 TASKS = 2000
 
@@ -36,8 +36,6 @@ def measure(settings: Settings) -> Iterator[Figure]:
     added = _overhead(isolated, threaded, times), _overhead(forking, simple, times)
     what = "overhead of a child process / rq"
     yield Figure(what=what, unit="x", runs=ratios(*added), aim=at_most(0.2), beside=added)
-    others = [forking, threaded, simple]
-    yield Outcome(tasks, times).compare("isolated drain / rq", DRAIN, isolated, others)
 
 
 def _simple_rq(socket: Path) -> Contestant:
@@ -49,7 +47,6 @@ def _simple_rq(socket: Path) -> Contestant:
         python=python,
         version=f"{version} on Redis {redis_server.version()}",
         arguments=(f"--socket={socket}",),
-        note="loses tasks with the server",
     )
 
 

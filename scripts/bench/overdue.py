@@ -45,7 +45,6 @@ WORKER = "worker with a hook"
 class CatchUp:
     """What one process needed to mark a backlog, including its own start."""
 
-    seconds: float
     tasks_per_second: float
     cpu_ms_per_task: float
     peak_megabytes: float
@@ -63,21 +62,11 @@ Start = Callable[[Path, int], AbstractContextManager[Started]]
 
 def measure(settings: Settings) -> Iterator[Figure]:
     """Let a sweep, a worker and huey take turns on a backlog, and then on ten times as much."""
-    peer = huey(fsync="on")
+    peer = huey()
     peer = evolve(peer, arguments=(*peer.arguments, "--expired"))
-    runs_by_size = []
     for tasks in map(settings.sized, SIZES):
         runs, peer_cpu = _take_turns(tasks, peer, settings)
-        runs_by_size.append(runs)
         yield from _figures(f"{tasks:,} overdue", runs, peer_cpu)
-    few, many = runs_by_size
-    for how in (SWEEP, WORKER):
-        yield _ratio(
-            f"ten times as many overdue, {how}: time",
-            _beside("many", "s", [run.seconds for run in many[how]]),
-            _beside("few", "s", [run.seconds for run in few[how]]),
-            at_most(12),
-        )
 
 
 def _take_turns(tasks: int, peer: Contestant, settings: Settings) -> tuple[Runs, Beside]:
@@ -166,7 +155,6 @@ def catch_up(start: Start, backlog: Path, tasks: int) -> CatchUp:
     if expired != tasks:
         raise RuntimeError(f"Only {expired:,} of {tasks:,} tasks were marked as expired.")
     return CatchUp(
-        seconds=seconds,
         tasks_per_second=tasks / seconds,
         cpu_ms_per_task=1000 * cpu_seconds / tasks,
         peak_megabytes=peak,

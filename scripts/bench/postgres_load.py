@@ -37,9 +37,7 @@ class Load:
     rate: float = 0
     """How many tasks arrive each second. With 0, they are all stored before the workers start."""
     workers: int = 1
-    threads: int = 8
     round_trip_ms: float = 0
-    has_busy_peer: bool = False
     has_pooler: bool = False
     ttl: float = 0
     """With 0, the tasks have no deadline."""
@@ -51,13 +49,9 @@ LOADS = {
     "traffic": Load(tasks=150, rate=5, workers=8),
 }
 EXTRA_LOADS = {
-    "backlog-far-32-threads": Load(round_trip_ms=10, threads=32),
     "backlog-deadlines": Load(ttl=120),
     "backlog-deadlines-far": Load(ttl=120, round_trip_ms=10),
-    "backlog-4-workers": Load(workers=4),
     "backlog-pgbouncer": Load(has_pooler=True),
-    "traffic-pgbouncer": Load(tasks=100, rate=5, has_pooler=True),
-    "traffic-busy-peer": Load(tasks=100, rate=5, workers=2, has_busy_peer=True),
 }
 """These run only if you name them."""
 
@@ -112,10 +106,8 @@ class _App(ExitStack):
             raise RuntimeError(f"The producer has failed:\n{self._log()}")
 
     def start_workers(self, load: Load, url: str) -> None:
-        command = ("buquet", "worker", "load_app:worker", f"--threads={load.threads}")
-        for number in range(load.workers):
-            busy_threads = load.threads if load.has_busy_peer and number == 0 else 0
-            self.workers.append(self._start(url, *command, BENCH_BUSY_THREADS=str(busy_threads)))
+        for _ in range(load.workers):
+            self.workers.append(self._start(url, "buquet", "worker", "load_app:worker"))
 
     def wait_for_starts(self, count: int) -> None:
         await_true(lambda: self._count_starts() >= count, f"Starting {count} tasks")
@@ -132,8 +124,8 @@ class _App(ExitStack):
     def _log(self) -> str:
         return (self._where / "log").read_text(errors="replace")
 
-    def _start(self, url: str, *command: str, **variables: str) -> psutil.Popen:
-        environment = os.environ | variables | {"PYTHONPATH": self._path, "BUQUET_URL": url}
+    def _start(self, url: str, *command: str) -> psutil.Popen:
+        environment = os.environ | {"PYTHONPATH": self._path, "BUQUET_URL": url}
         with (self._where / "log").open("a") as log:
             process = psutil.Popen(
                 [sys.executable, "-m", *command], cwd=self._where, env=environment, stderr=log
@@ -181,11 +173,8 @@ def _trial(load: Load, package: Path, server: Postgres) -> dict[str, float]:
 
 
 def _latencies(times: Sequence[tuple[float, ...]]) -> dict[str, float]:
-    waits = sorted(1000 * (started_at - submitted_at) for submitted_at, started_at in times)
-    return {
-        "start latency, p50": median(waits),
-        "start latency, p95": waits[len(waits) * 95 // 100],
-    }
+    waits = [1000 * (started_at - submitted_at) for submitted_at, started_at in times]
+    return {"start latency, p50": median(waits)}
 
 
 def _throughput(times: Sequence[tuple[float, ...]]) -> dict[str, float]:

@@ -10,9 +10,6 @@ from contextlib import contextmanager
 
 from scripts.bench.settings import REPO
 
-NOTES = "BUQUET_BENCH_NOTES"
-"""Names the file in which a worker of the benchmarks notes its requests and attempts, if any."""
-
 STARTS = "BUQUET_BENCH_STARTS"
 """Names the file for the wait of each `sleep` task, and of each expired task's hook."""
 

@@ -31,7 +31,6 @@ class Contestant:
     arguments: tuple[str, ...] = ()
     how: str = ""
     """Its settings, where one takes part with several."""
-    note: str = ""
 
     @property
     def name(self) -> str:
@@ -90,7 +89,6 @@ def rate(contestant: Contestant, times: Times, tasks: int, parts: Sequence[str])
         version=contestant.version,
         unit="tasks/s",
         runs=tuple(tasks / sum(run[part] for part in parts) for run in times[contestant.name]),
-        note=contestant.note,
     )
 
 

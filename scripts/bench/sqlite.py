@@ -1,4 +1,4 @@
-"""SQLite: tasks submitted one by one and many at once, and drained, beside other queues."""
+"""SQLite: tasks submitted one by one and many at once, and drained, beside huey."""
 
 from __future__ import annotations
 
@@ -39,35 +39,32 @@ class Outcome:
         what: str,
         parts: Sequence[str],
         ours: Contestant,
-        others: Sequence[Contestant],
+        theirs: Contestant,
         aim: Aim | None = None,
     ) -> Figure:
-        """Return how many times as fast as the first of the others we are, in some parts."""
-        rates = [rate(each, self.times, self.tasks, parts) for each in (ours, *others)]
-        return Figure(what=what, unit="x", runs=ratios(*rates[:2]), aim=aim, beside=tuple(rates))
+        """Return how many times as fast as the other contestant we are, in some parts."""
+        rates = [rate(each, self.times, self.tasks, parts) for each in (ours, theirs)]
+        return Figure(what=what, unit="x", runs=ratios(*rates), aim=aim, beside=tuple(rates))
 
 
 def measure(settings: Settings) -> Iterator[Figure]:
-    """Race against queues that keep their tasks in a SQLite file, too."""
+    """Race against huey, which keeps its tasks in a SQLite file, too."""
     yield disk.sync(settings)
     ours, many = ourselves()
-    peers = [huey(fsync="on"), huey(fsync="off"), persist_queue()]
-    peers += [litequeue(synchronous=each) for each in ("FULL", "NORMAL")]
+    theirs = huey()
     tasks = settings.sized(TASKS)
-    outcome = Outcome(tasks, race([ours, peers[0], many, *peers[1:]], tasks, settings))
-    yield outcome.compare("submit one by one / huey", ENQUEUE, ours, peers, at_least(0.75))
-    yield outcome.compare("drain of single tasks / huey", DRAIN, ours, peers, at_least(0.6))
-    durable = [each for each in peers if each.name == "litequeue FULL"]
-    yield outcome.compare("drain of single tasks / litequeue", DRAIN, ours, durable, at_least(1))
-    yield outcome.compare("submit_many and drain / huey", BOTH, many, peers, at_least(5))
+    outcome = Outcome(tasks, race([ours, theirs, many], tasks, settings))
+    yield outcome.compare("submit one by one / huey", ENQUEUE, ours, theirs, at_least(0.75))
+    yield outcome.compare("drain of single tasks / huey", DRAIN, ours, theirs, at_least(0.6))
+    yield outcome.compare("submit_many and drain / huey", BOTH, many, theirs, at_least(5))
     yield from _on_many_threads(tasks, settings)
 
 
 def _on_many_threads(tasks: int, settings: Settings) -> Iterator[Figure]:
-    ours, theirs = ourselves(submitters=SUBMITTERS)[0], huey(fsync="on", submitters=SUBMITTERS)
+    ours, theirs = ourselves(submitters=SUBMITTERS)[0], huey(submitters=SUBMITTERS)
     outcome = Outcome(tasks, race([ours, theirs], tasks, settings))
     what = f"submit on {SUBMITTERS} threads / huey on {SUBMITTERS} threads"
-    yield outcome.compare(what, ENQUEUE, ours, [theirs], at_least(2))
+    yield outcome.compare(what, ENQUEUE, ours, theirs, at_least(2))
 
 
 def ourselves(submitters: int = 1) -> tuple[Contestant, Contestant]:
@@ -87,41 +84,14 @@ def ourselves(submitters: int = 1) -> tuple[Contestant, Contestant]:
     return contestant("submit", threads), contestant("submit_many", "--many")
 
 
-def huey(*, fsync: str, submitters: int = 1) -> Contestant:
-    """Return huey with SQLite's `synchronous=FULL`, as by default, or with OFF."""
+def huey(submitters: int = 1) -> Contestant:
+    """Return huey with SQLite's `synchronous=FULL`."""
     python, found = install("huey")
     return Contestant(
         who="huey",
-        how=f"fsync {fsync}",
+        how="fsync on",
         program="run_huey.py",
         python=python,
         version=found,
-        arguments=(
-            f"--fsync={fsync}",
-            f"--workers={HUEY_WORKERS}",
-            f"--threads={submitters}",
-        ),
-        note="" if fsync == "on" else "loses tasks with the power",
-    )
-
-
-def persist_queue() -> Contestant:
-    """Return persist-queue, which has SQLite's `synchronous=FULL`."""
-    python, found = install("persist-queue")
-    return Contestant(
-        who="persist-queue", program="run_persist_queue.py", python=python, version=found
-    )
-
-
-def litequeue(*, synchronous: str) -> Contestant:
-    """Return litequeue with SQLite's `synchronous` as told; it is NORMAL by default."""
-    python, found = install("litequeue")
-    return Contestant(
-        who="litequeue",
-        how=synchronous,
-        program="run_litequeue.py",
-        python=python,
-        version=found,
-        arguments=(f"--synchronous={synchronous}",),
-        note="" if synchronous == "FULL" else "loses the last tasks with the power",
+        arguments=(f"--workers={HUEY_WORKERS}", f"--threads={submitters}"),
     )

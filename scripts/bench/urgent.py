@@ -14,11 +14,11 @@ from scripts.bench.sqlite import ourselves
 CODES = 300
 """How many login codes arrive beside the videos, at three a second."""
 BESIDE_VIDEOS = ("--backlog=200", "--takes=20", "--ttl=20")
-
-PRIORITY_TASKS = 60
-"""How many tasks of a higher priority arrive. The smallest backlog must outlast them."""
-BACKLOGS = (900, 6000, 100_000)
 PRIORITY = "--priority=9"
+
+OTHER_CUSTOMERS_TASKS = 60
+SMALLEST_IMPORT = 900
+"""Even with `--part`, the import must outlast the other customers' tasks."""
 
 IMPORT_TASKS = 1500
 """huey must finish them within the patience of the race, since all other tasks wait for that."""
@@ -47,46 +47,37 @@ class Results:
 
 
 def measure(settings: Settings) -> Iterator[Figure]:
-    """Run each case once: it takes long, and its figures are of many tasks already."""
-    once = evolve(settings, runs=1)
-    yield from _deadlines(once)
-    for backlog in BACKLOGS:
-        yield from _waits(backlog, once)
-    yield from _tenants(once)
+    """Run both parts of the group."""
+    yield from measure_deadlines(settings)
+    yield from _tenants(settings)
 
 
-def _deadlines(settings: Settings) -> Iterator[Figure]:
+def measure_deadlines(settings: Settings) -> Iterator[Figure]:
+    """Measure how many login codes start in time during a backlog of videos."""
     contestants = [
         buquet(*BESIDE_VIDEOS),
         huey(*BESIDE_VIDEOS, how="expires"),
         huey(*BESIDE_VIDEOS, PRIORITY, how="expires and priority"),
     ]
-    results = Results(contestants, race(contestants, settings.sized(CODES), settings))
+    results = _race_once(contestants, CODES, settings)
     yield results.figure("met", "codes beside videos: deadlines met", "%", at_least(100))
     yield results.figure("bulk", "codes beside videos: videos done", "tasks")
 
 
-def _waits(backlog: int, settings: Settings) -> Iterator[Figure]:
-    size = max(settings.sized(backlog), min(BACKLOGS))
-    options = (f"--backlog={size}", "--takes=0.3", PRIORITY)
-    contestants = [buquet(*options), huey(*options)]
-    results = Results(contestants, race(contestants, settings.sized(PRIORITY_TASKS), settings))
-    case = f"a priority behind {size:,}"
-    yield results.figure("p50", f"{case}: wait, p50", "s", at_most(0.05))
-    yield results.figure("p95", f"{case}: wait, p95", "s")
-    yield results.figure("cpu", f"{case}: worker's CPU time", "s")
-
-
 def _tenants(settings: Settings) -> Iterator[Figure]:
-    size = max(settings.sized(IMPORT_TASKS), min(BACKLOGS))
+    size = max(settings.sized(IMPORT_TASKS), SMALLEST_IMPORT)
     options = (f"--backlog={size}", "--takes=0.3")
     contestants = [buquet(*options, "--fair"), huey(*options)]
-    results = Results(contestants, race(contestants, settings.sized(PRIORITY_TASKS), settings))
+    results = _race_once(contestants, OTHER_CUSTOMERS_TASKS, settings)
     case = f"other customers beside an import of {size:,}"
     yield results.figure("p50", f"{case}: wait, p50", "s")
     yield results.figure("p95", f"{case}: wait, p95", "s", at_most(1))
     yield results.figure("bulk", f"{case}: its tasks done", "tasks")
-    yield results.figure("cpu", f"{case}: worker's CPU time", "s")
+
+
+def _race_once(contestants: Sequence[Contestant], tasks: int, settings: Settings) -> Results:
+    """Race only once: it takes long, and its figures are of many tasks already."""
+    return Results(contestants, race(contestants, settings.sized(tasks), evolve(settings, runs=1)))
 
 
 def buquet(*options: str) -> Contestant:

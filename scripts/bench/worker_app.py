@@ -5,22 +5,11 @@ from __future__ import annotations
 import os
 import threading
 from pathlib import Path
-from time import perf_counter
 
-from buquet import Queue, Task, TaskContext, Worker, connect
-from scripts.bench.counting import CountingStore
-from scripts.bench.processes import NOTES, STARTS
-
-
-def note(kind: str, what: str) -> None:
-    """Note what happens, and when."""
-    with Path(os.environ[NOTES]).open("a", encoding="utf-8") as notes:
-        notes.write(f"{perf_counter()} {kind} {what}\n")
-
+from buquet import Task, TaskContext, Worker, connect
+from scripts.bench.processes import STARTS
 
 queue = connect()
-if NOTES in os.environ:
-    queue = Queue(CountingStore(queue.store, note))
 worker = Worker(queue)
 
 
@@ -47,11 +36,3 @@ def expired(task: Task) -> None:
 def _note_wait(task: Task, seconds: float) -> None:
     with Path(os.environ[STARTS]).open("a", encoding="utf-8") as starts:
         starts.write(f"{task.id} {seconds} {os.getpid()}\n")
-
-
-@worker.task("hold")
-def hold(input: None, context: TaskContext) -> None:
-    """Go on for ever at the first attempt."""
-    note("begun", str(context.attempt))
-    if context.attempt == 1:
-        threading.Event().wait()

@@ -16,7 +16,7 @@ def measure(settings: Settings) -> Iterator[Figure]:
     """Race on each shape."""
     for shape, size in (("chain", 100), ("join", 1000)):
         ours = evolve(ourselves()[0], how="", program="flow_buquet.py", arguments=(shape,))
-        theirs = evolve(huey(fsync="on"), program="flow_huey.py", arguments=(shape,))
+        theirs = evolve(huey(), program="flow_huey.py", arguments=(shape,))
         tasks = max(settings.sized(size), 2)
         outcome = Outcome(tasks, race([ours, theirs], tasks, settings))
-        yield outcome.compare(f"{shape} of {tasks:,} / huey", ["all"], ours, [theirs], at_least(1))
+        yield outcome.compare(f"{shape} of {tasks:,} / huey", ["all"], ours, theirs, at_least(1))

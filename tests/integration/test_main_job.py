@@ -17,7 +17,7 @@ def test_only_tasks_that_could_not_have_run_expire(seaweed):
     chance = random.Random(1)
     with wire_to(seaweed.endpoint) as wire:
         wire.delay(0.02)
-        with fleet_on(Site(evolve(seaweed, endpoint=wire.endpoint), wire, seaweed), 8) as fleet:
+        with fleet_on(Site(evolve(seaweed, endpoint=wire.endpoint), wire), 8) as fleet:
             queue = fleet.queue
             hopeless = [queue.submit("nobody", ttl_seconds=5), queue.submit("sleep", ttl_seconds=0)]
 

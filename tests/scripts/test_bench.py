@@ -11,11 +11,11 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from attrs import astuple, evolve
+from attrs import astuple
 
-from scripts.bench import overdue, scale, site, urgent
+from scripts.bench import overdue, site, urgent
 from scripts.bench.figures import Aim, Beside, Figure, at_least, at_most
-from scripts.bench.race import PROGRAMS
+from scripts.bench.race import PROGRAMS, Contestant
 from scripts.bench.report import console, show
 from scripts.bench.settings import FAR_AWAY_MS
 
@@ -42,8 +42,6 @@ def bench(monkeypatch: pytest.MonkeyPatch) -> Bench:
 def test_a_group_is_measured_and_stdout_holds_json_alone(
     bench: Bench, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(scale, "STORES", ("SQLite",))
-    monkeypatch.setattr(scale, "ACTS", [evolve(act, repeats=1) for act in scale.ACTS])
     monkeypatch.setattr(overdue, "measure", lambda _: ())  # it would install huey
 
     assert bench("scale", "--json", "--runs=2", "--part=0.0001") == 0
@@ -51,10 +49,9 @@ def test_a_group_is_measured_and_stdout_holds_json_alone(
     found = json.loads(capfd.readouterr().out)
     assert {"Python", "cores", "platform", "SQLite", "buquet", "boto3"} <= found["machine"].keys()
     figures = {figure["what"]: figure for figure in found["groups"]["scale"]}
-    poll = figures["a poll, 100 due, SQLite: requests"]
-    assert (poll["value"], poll["runs"], poll["aim"], poll["is_met"]) == (1, [1, 1], "≤ 1.2", True)
-    time = figures["a poll, 100 due, SQLite: time"]
-    assert [each["how"] for each in time["beside"]] == ["among 100", "among many"]
+    last = figures["the last 50: CPU time"]
+    assert (len(last["runs"]), last["aim"], last["is_met"]) == (2, "≤ 2", last["value"] <= 2)
+    assert [each["how"] for each in last["beside"]] == ["among 500", "among 5,000"]
 
 
 @pytest.mark.heavy
@@ -121,13 +118,24 @@ def test_site_benchmark_fails_if_the_backlog_runs_out(tmp_path: Path) -> None:
 
 
 @pytest.mark.heavy
-def test_high_priority_tasks_all_start_and_report_their_latency() -> None:
-    ours = urgent.buquet("--backlog=900", "--takes=0.3", "--settling=0", urgent.PRIORITY)
+def test_other_customers_tasks_all_start_and_report_their_latency() -> None:
+    ours = urgent.buquet("--backlog=900", "--takes=0.3", "--settling=0", "--fair")
 
     figures = ours.run(3)
 
     assert 0 < figures["p50"] <= figures["p95"]
-    assert figures["cpu"] > 0
+
+
+def test_deadlines_are_measured_alone_by_name(
+    bench: Bench, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(urgent, "install", lambda *_: (Path(sys.executable), "3.6"))
+    monkeypatch.setattr(Contestant, "run", lambda *_: {"met": 100, "bulk": 36})
+
+    assert bench("urgent.deadlines", "--json") == 0
+
+    figures = json.loads(capsys.readouterr().out)["groups"]["urgent.deadlines"]
+    assert [figure["runs"] for figure in figures] == [[100], [36]]
 
 
 @pytest.mark.heavy

@@ -20,11 +20,6 @@ def work(submitted_at: float) -> None:
     os.write(starts, f"{submitted_at} {perf_counter()}\n".encode())
 
 
-if busy_threads := int(os.environ.get("BENCH_BUSY_THREADS", "0")):
-    worker.task("hold", timeout_seconds=3600)(lambda _: threading.Event().wait())
-    queue.submit_many([("hold", None)] * busy_threads)
-
-
 def submit(count: int, rate: float, ttl: float) -> None:
     """Submit tasks one by one, at the same random intervals in every run."""
     chance = random.Random(1)

@@ -19,7 +19,6 @@ def arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser()
     parser.add_argument("path")
     parser.add_argument("tasks", type=int)
-    parser.add_argument("--fsync", choices=("on", "off"), required=True)
     parser.add_argument("--workers", type=int, required=True)
     parser.add_argument("--threads", type=int, default=1)
     parser.add_argument("--expired", action="store_true", help="submit tasks that are overdue")
@@ -30,7 +29,7 @@ def main() -> None:
     """Print how long it took."""
     given = arguments()
     logging.getLogger("huey").setLevel(logging.WARNING)
-    huey = SqliteHuey(filename=given.path, fsync=given.fsync == "on")
+    huey = SqliteHuey(filename=given.path, fsync=True)
     done = 0
     lock = threading.Lock()
     all_done = threading.Event()

@@ -283,11 +283,6 @@ class BusySite(Site):
             raise RuntimeError("The workers finished no task of the backlog.")
         return self
 
-    def tasks_per_second(self) -> float:
-        """Return how many tasks the workers finished per second."""
-        starts = [started_at for started_at in self.started if started_at]
-        return sum(map(bool, self.ended)) / (max(self.ended) - min(starts))
-
     def _prepare(self) -> None:
         _, submit = self._connect()
         for number in range(self.tasks, self.tasks + self.backlog):
@@ -363,7 +358,6 @@ def measure(kind: type[Buquet | Huey], path: str, tasks: int) -> dict[str, float
     alone = kind(f"{path}-typed")  # first, so that the processes inherit its imports
     full = Site(kind, f"{path}-full", tasks).run(0)
     steady = Site(kind, f"{path}-steady", few).run(gap)
-    four = Site(kind, f"{path}-four", few, workers=4).run(gap)
     trips = Site(kind, f"{path}-trips", max(few // 2, 1)).run(gap, waits=True)
     busy = BusySite(kind, f"{path}-busy", busy_tasks, backlog=busy_tasks + SPARE_BACKLOG).run(gap)
     return {
@@ -374,11 +368,9 @@ def measure(kind: type[Buquet | Huey], path: str, tasks: int) -> dict[str, float
         "full_start": median(full.since_sent(full.started)),
         "start": median(steady.since_sent(steady.started)),
         "worker": steady.cpu_per_task(),
-        "four_workers": four.cpu_per_task(),
         "idle": IdleSite(kind, f"{path}-idle").cpu_percent(idle_seconds),
         "trip": median(trips.since_sent(trips.answered)),
         "busy_submit": percentile(busy.since_sent(busy.answered), 99),
-        "busy_rate": busy.tasks_per_second(),
         "string": submit_cpu(alone, take_string, TEXT, few),
         "dataclass": submit_cpu(alone, take_dataclass, order_of(Order, Line), few),
         "model": submit_cpu(alone, take_model, order_of(OrderModel, LineModel), few),

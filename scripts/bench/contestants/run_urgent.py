@@ -8,7 +8,7 @@ import threading
 from collections.abc import Callable
 from random import Random
 from statistics import median
-from time import perf_counter, process_time
+from time import perf_counter
 
 from run_site import PATIENCE_SECONDS, Buquet, Huey, forks, pause, processes
 
@@ -73,7 +73,6 @@ class BusyDay:
         self.sent: list[float] = []
         self.started = forks.RawArray("d", given.tasks)
         self.bulk_ended = forks.RawArray("d", given.backlog)
-        self.cpu = forks.RawValue("d")
         self.meeting = forks.Barrier(2)
 
     def run(self) -> dict[str, float]:
@@ -89,15 +88,13 @@ class BusyDay:
             begun = perf_counter()
             self._submit_at_random(queue)
             ended = perf_counter()
-            self.meeting.wait(PATIENCE_SECONDS)
-            self.meeting.wait(PATIENCE_SECONDS)  # until the worker has noted its CPU time
             if all(self.bulk_ended):
                 raise RuntimeError("The backlog did not last.")
             give_up_at = ended + (self.given.ttl or PATIENCE_SECONDS)
             while not all(self.started) and perf_counter() < give_up_at:
                 pause(0.05)
         bulk_done = sum(begun < end < ended for end in self.bulk_ended)
-        return {"bulk": bulk_done, "cpu": self.cpu.value, **self._urgent_figures()}
+        return {"bulk": bulk_done, **self._urgent_figures()}
 
     def _urgent_figures(self) -> dict[str, float]:
         times = zip(self.sent, self.started, strict=True)
@@ -124,11 +121,7 @@ class BusyDay:
         self._connect().start_threads()
         pause(self.given.settling)
         self.meeting.wait(PATIENCE_SECONDS)
-        begun = process_time()
-        self.meeting.wait()
-        self.cpu.value = process_time() - begun
-        self.meeting.wait()
-        pause()  # the last urgent tasks have yet to start
+        pause()  # until the process is killed
 
     def _submit_at_random(self, queue: BusyBuquet | BusyHuey) -> None:
         chance = Random(1)

@@ -3,6 +3,7 @@
 import os
 import shutil
 from contextlib import closing
+from functools import partial
 
 import pytest
 from typer.testing import CliRunner
@@ -34,6 +35,17 @@ def has_index(path):
     return bool(query(path, time_index.SELECT_TIME_INDEX))
 
 
+QUESTIONS = history.QUESTIONS | {
+    **{
+        f"the last 50 {status}": partial(history.last_50, status=status)
+        for status in ("completed", "failed", "cancelled", "archived", "pending")
+    },
+    "an argument within a day": partial(history.of_a_day, input={"user": 7}),
+    "an error within a day": partial(history.of_a_day, status="failed", error="no such"),
+    "the dashboard's overview": partial(history.page, path="/"),
+}
+
+
 @pytest.fixture(scope="module")
 def histories(tmp_path_factory):
     """A queue with some history, one with ten times as much, and the first without its index."""
@@ -59,7 +71,7 @@ def test_ten_times_the_history_takes_at_most_twice_the_steps_and_the_index_chang
     histories,
 ):
     few, many, plain = histories
-    for name, ask in history.QUESTIONS.items():
+    for name, ask in QUESTIONS.items():
         assert 0 < steps_of(ask, many) <= 2 * steps_of(ask, few), name
         if "dashboard" not in name:  # a page names its file
             assert ask(few) == ask(plain), name
