@@ -41,16 +41,19 @@ def _last_run_link(view: View, run: Task | None, now: datetime) -> Markup | None
 
 def _schedule_form(view: View, name: str, *, is_enabled: bool) -> Markup | None:
     do = "disable" if is_enabled else "enable"
+    # Only a disabled schedule has this button, so that one stray click can't delete a schedule.
+    delete = button("Delete", name="do", value="delete", aria_label=f"Delete {name}")
     return view.form(
         hidden_field("name", name),
         button(do.capitalize(), name="do", value=do, aria_label=f"{do.capitalize()} {name}"),
         button("Run now", name="do", value="trigger", aria_label=f"Run {name} now"),
+        None if is_enabled else delete,
         to="schedules",
     )
 
 
 def change_schedule(view: View, form: Parameters) -> Redirect:
-    """Enable, disable or trigger a schedule."""
+    """Enable, disable, trigger or delete a schedule."""
     name = first_value(form, "name")
     do = first_value(form, "do")
     if do == "trigger":
@@ -59,6 +62,10 @@ def change_schedule(view: View, form: Parameters) -> Redirect:
         view.queue.schedules.enable(name)
     elif do == "disable":
         view.queue.schedules.disable(name)
+    elif do == "delete":
+        view.queue.schedules.delete(name)
     else:
-        raise InvalidOptions(f"A schedule can be enabled, disabled or triggered, not {do!r}.")
+        raise InvalidOptions(
+            f"A schedule can be enabled, disabled, triggered or deleted, not {do!r}."
+        )
     return Redirect(view.link("schedules"))

@@ -18,8 +18,9 @@ def check_commands_and_dashboard(queue):
     browser.send("GET", f"/?token={TOKEN}")
 
     def press(do):
-        fields = browser.open("/queue/schedules").elements("input")
-        [name] = [field["value"] for field in fields if field["name"] == "name"]
+        page = browser.open("/queue/schedules")
+        [name] = [field["value"] for field in page.elements("input") if field["name"] == "name"]
+        assert do in [button.get("value") for button in page.elements("button")]
         return browser.post("/queue/schedules", [("name", name), ("do", do)])
 
     run_on(queue, "schedule", "add", NAME, "--type=clean", "--cron=@yearly")
@@ -34,6 +35,11 @@ def check_commands_and_dashboard(queue):
     run_on(queue, "schedule", "trigger", NAME)
     assert len(list(queue.list(status="pending"))) == 2
     run_on(queue, "schedule", "delete", NAME)
+    assert not list(queue.schedules)
+    queue.schedules.save(NAME, "clean", cron="@yearly")
+    assert "Delete" not in browser.open("/queue/schedules").text
+    press("disable")
+    press("delete")
     assert not list(queue.schedules)
 
 
