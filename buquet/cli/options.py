@@ -61,7 +61,9 @@ def parse_size(text: str) -> int:
         unit: int = (1024 if is_binary else 1000) ** ("kmgt".index(prefix) + 1)
         if size := round(float(number) * unit):
             return size
-    raise typer.BadParameter(f"{text[:40]!r} is not a size above zero, such as 512MB or 1GiB")
+    raise typer.BadParameter(
+        f"{text[:40]!r} is not a size. Use a number above zero and a unit, such as 512MB or 1GiB"
+    )
 
 
 def integer_parser(low: int, high: int) -> Callable[[str | int], int]:

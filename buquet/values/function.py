@@ -126,6 +126,9 @@ class Annotations:
                 document[name] = round_trip.encode_argument(value, hint, place, losses)
                 flags[name] = round_trip.pydantic_scalars_flag(value, document[name], hint)
             except InvalidPayload as error:
+                if isinstance(value, bytes) and hint is not hints.Unannotated:
+                    advice = "or leave out the parameter's annotation"
+                    raise InvalidPayload(error.path, f"{error.reason}, {advice}") from error
                 if name not in self._unresolved:
                     raise
                 encode(value, place)  # which raises if no annotation would help

@@ -19,7 +19,7 @@ from buquet.core import defaults, keys
 from buquet.store.memory import MemoryStore
 from buquet.testing import assert_submitted
 from tests.fuzz.effort import for_examples
-from tests.values.shop import DAY, ID, PRICE, Level, Line, finished
+from tests.values.shop import DAY, ID, PRICE, Level, Line, echo, finished
 
 VALUES = [
     ID,
@@ -151,7 +151,6 @@ def test_value_arrives_beside_annotated_parameters(tasks):
         (dict, {"id": ID}),
         (list[Any], [ID]),
         ("Undefined", ID),
-        (bytes, b""),
     ],
 )
 def test_annotated_parameter_takes_only_what_its_annotation_restores(tasks, annotation, value):
@@ -179,6 +178,11 @@ def test_value_that_would_not_survive_is_refused_with_its_path(tasks, value, say
         declare(tasks).submit(value)
 
     assert not list(tasks.queue.list())
+
+
+def test_bytes_for_an_annotated_parameter_are_refused_with_advice(tasks):
+    with pytest.raises(InvalidPayload, match="convert it first, or leave out the parameter's"):
+        echo(tasks, bytes).submit(b"")
 
 
 def test_list_that_contains_itself_is_refused(tasks):

@@ -211,7 +211,7 @@ def test_a_worker_exits_after_max_time_and_says_when_a_task_is_due(
         (["--reload"], "--burst and --reload can't be combined"),
         (["--max-tasks", "0"], "--max-tasks"),
         *[
-            (["--max-memory", size], "is not a size above zero, such as 512MB")
+            (["--max-memory", size], "Use a number above zero and a unit, such as 512MB")
             for size in ("512", "0MB", "-1GB", "1e3MB", "lots", "")
         ],
         (["--max-time", "0s"], "--max-time must be more than 0"),
