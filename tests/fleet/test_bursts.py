@@ -253,7 +253,7 @@ def test_the_manual_has_the_price_of_bursts(fleet):
     one = count_requests()
 
     month = 30 * 1000 * (PRICES["put"] + sum(one[name] * it for name, it in PRICES.items()))
-    page = " ".join((ROOT / "docs" / "deploy.md").read_text().split())
+    page = " ".join((ROOT / "examples/lambda/README.md").read_text().split())
     assert f"takes {empty.total()} requests, or {one.total()} if" in page
     assert f"cost ${month:.2f} a month" in page
 
