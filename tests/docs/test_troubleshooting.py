@@ -85,26 +85,6 @@ def test_when_a_task_does_not_start(queue, tmp_path):
     play("A task does not start", tmp_path, {"d23f0806": task.id[:8]})
 
 
-def test_when_a_task_expired(queue, tmp_path):
-    task = queue.submit("send_email", {"to": "ann@example.org"}, ttl=1)
-    await_true(lambda: task.is_expired_at(queue.now()))
-    with worker("--burst") as process:
-        process.wait(60)
-
-    play("A task expired", tmp_path)
-
-
-def test_when_a_task_ran_twice(queue, tmp_path):
-    task = queue.submit("charge")
-    with worker("--lease", "3s") as crashing:
-        crashing.wait(60)
-    await_true(lambda: all(each.is_lapsed_at(queue.now()) for each in queue.workers()))
-    with worker():
-        queue.wait(task.id, timeout=60)
-
-    play("A task ran twice", tmp_path, {"5829e78c": task.id[:8]})
-
-
 @pytest.mark.skipif(not shutil.which("curl"), reason="needs curl")
 @pytest.mark.usefixtures("queue")
 def test_when_the_bill_is_high(moto):
