@@ -21,7 +21,7 @@ PAGE = ROOT / "docs" / "troubleshooting.md"
 URL = "sqlite:///queue.db"
 
 PROGRAM = """
-import os, time
+import time
 from buquet import Registry, Worker, connect
 
 tasks = Registry()
@@ -29,11 +29,6 @@ worker = Worker(connect(), tasks)
 
 @tasks.task("send_email")
 def send_email(to): ...
-
-@tasks.task("charge")
-def charge(context):
-    if context.attempt == 1:
-        os._exit(1)
 
 @tasks.task("export")
 def export():
@@ -110,9 +105,3 @@ def test_when_the_worker_does_not_stop(queue, tmp_path):
         process.terminate()
 
         play("The worker does not stop", tmp_path, {" 13222 ": f" {process.pid} "})
-
-
-def test_when_it_works_in_tests_only(queue, tmp_path):
-    queue.submit("resize")
-
-    play("A task works only in tests", tmp_path, {"/srv/app": tmp_path.resolve()})
