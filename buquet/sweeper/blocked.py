@@ -13,7 +13,7 @@ from datetime import datetime, timedelta
 
 from attrs import define, field, frozen
 
-from buquet.client.query.listing import EndedIndex
+from buquet.client.query.candidates import walk_ended
 from buquet.clock import EPOCH
 from buquet.concurrency.fan_out import act_on_each
 from buquet.core import index, keys
@@ -143,7 +143,7 @@ class BlockedBatches:
         return {
             key.batch_id
             for status in index.INDEXED_STATUSES
-            for key, _ in EndedIndex(self._ledger).walk(status, minute)
+            for key, _ in walk_ended(self._ledger.store, status, minute)
         }
 
     def _refresh_snapshots(

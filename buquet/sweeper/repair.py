@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections import Counter
 from contextlib import suppress
 from datetime import datetime
@@ -54,7 +53,7 @@ def _read_journal(ledger: Ledger) -> dict[str, datetime]:
     """Return the time of each batch's newest record, as far back as lists rely on the journal."""
     recorded_at_by_id: dict[str, datetime] = {}
     if ledger.journal and (start := journal.read_start(ledger.store)):
-        ahead = ReadAhead(reading_threads(ledger.store), lambda: math.inf, lambda _: None)
+        ahead = ReadAhead(reading_threads(ledger.store))
         for recorded_at, entries in JournalReader(ledger.store, start, ahead):
             for entry in entries:
                 recorded_at_by_id.setdefault(entry.batch_id, recorded_at)

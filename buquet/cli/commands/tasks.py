@@ -21,10 +21,7 @@ from buquet.cli.output.pauses import print_pause_notice
 from buquet.cli.selection import Selector, resolve_ids
 from buquet.cli.session import Session
 from buquet.client.query.inspector import expand_batch_prefix_to_task_id
-from buquet.client.query.listing import (
-    CACHED_BATCHES,
-    MAX_FIRST_PAGE_REQUESTS,
-)
+from buquet.client.query.listing import CACHED_BATCHES, MAX_FIRST_PAGE_REQUESTS
 from buquet.client.query.stats import LateCount
 from buquet.client.queue import Queue
 from buquet.core import keys, texts, timing

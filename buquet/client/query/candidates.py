@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator
 from datetime import datetime, timedelta
 from functools import cached_property
-from itertools import groupby, takewhile
+from itertools import groupby
 from operator import attrgetter
 from typing import Protocol
 
@@ -15,7 +15,7 @@ from buquet.client.query.budget import MeteredStore
 from buquet.client.query.selection import Selection
 from buquet.clock import EPOCH
 from buquet.core import keys
-from buquet.core.keys import Entry
+from buquet.core.keys import EndedKey, Entry
 from buquet.core.model import Batch, TaskStatus
 from buquet.store import PAGE, Listed, Store, walk
 
@@ -33,6 +33,9 @@ READ_SHARE_OF_BUDGET = 0.38
 """The fraction of a search's allowed requests that is reserved for reading batches rather than
 listing keys. It is doubled when pending tasks are wanted, since a batch that exists only in its
 first entry takes two reads."""
+
+ListedEnded = tuple[EndedKey, datetime]
+"""An `ended` key, and the time when it was written."""
 
 
 @frozen
@@ -219,10 +222,28 @@ def estimate_pages(first_objects: list[Listed]) -> float:
     return 16**8 / (int(last[:8], 16) + 1) if last else 1
 
 
+def walk_ended(
+    store: Store, status: TaskStatus, since: int, until: int | None = None
+) -> Iterator[ListedEnded]:
+    """Yield a status's `ended` keys between two minutes, newest minute first."""
+    after = "" if until is None else EndedKey(status, until, "").key
+    for listed in walk(store, keys.ended_prefix(status), after=after):
+        if key := keys.parse_ended(listed.key):
+            if key.minute < since:
+                return
+            yield key, listed.modified
+
+
+def walk_selected_ended(
+    store: Store, status: TaskStatus, wanted: Selection
+) -> Iterator[ListedEnded]:
+    """Walk the `ended` keys of a status that lie between a selection's `since` and `until`."""
+    until = keys.minute_of(wanted.until) if wanted.until else None
+    return walk_ended(store, status, wanted.first_minute, until)
+
+
 def ended_batches(store: Store, status: TaskStatus, earliest: datetime) -> Iterator[CandidateBatch]:
     """Yield the batches in which tasks have ended with a status, newest first."""
-    listed = walk(store, keys.ended_prefix(status))
-    parsed = ((key, each.modified) for each in listed if (key := keys.parse_ended(each.key)))
-    recent = takewhile(lambda pair: pair[0].minute >= keys.minute_of(earliest), parsed)
-    for _, of_minute in groupby(recent, key=lambda pair: pair[0].minute):
+    recent = walk_ended(store, status, keys.minute_of(earliest))
+    for _, of_minute in groupby(recent, key=lambda listed: listed[0].minute):
         yield from newest_first(CandidateBatch(key.batch_id, at) for key, at in of_minute)

@@ -12,7 +12,7 @@ from operator import attrgetter
 from attrs import define, evolve, field
 
 from buquet.client.query import listing
-from buquet.client.query.listing import EndedIndex, ListedEnded
+from buquet.client.query.candidates import ListedEnded, walk_ended
 from buquet.client.query.read_ahead import read_each
 from buquet.client.query.selection import QueueFilter, Selection
 from buquet.client.query.stats import (
@@ -252,7 +252,7 @@ class TaskCounter:
         """List the last day's `ended` keys of a status; only the newest if the count may sample."""
         most = QUICK_COUNT_ENDED_KEYS if self.can_sample_ended else None
         since = minute_of(self.now - ENDED_COUNT_WINDOW)
-        listed = list(islice(EndedIndex(self.ledger).walk(status, since), most))
+        listed = list(islice(walk_ended(self.ledger.store, status, since), most))
         if len(listed) == most:
             self.cut.append(status)
         return listed

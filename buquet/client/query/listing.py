@@ -15,14 +15,10 @@ from typing import Protocol
 from attrs import Factory, define, evolve, field
 
 from buquet.client.query.budget import BudgetExhausted, MeteredStore
-from buquet.client.query.candidates import CandidateBatch
-from buquet.client.query.read_ahead import (
-    ReadAhead,
-    read_each,
-)
+from buquet.client.query.candidates import CandidateBatch, ListedEnded, walk_selected_ended
+from buquet.client.query.read_ahead import ReadAhead, read_each
 from buquet.client.query.selection import Selection
 from buquet.clock import EPOCH
-from buquet.core import keys
 from buquet.core.index import ABANDONED_ENTRY_AGE, INDEXED_STATUSES
 from buquet.core.keys import EndedKey, Entry, minute_of
 from buquet.core.model import Batch, Task, TaskStatus
@@ -30,7 +26,6 @@ from buquet.core.timing import ended_at
 from buquet.errors import StoreAccessDenied
 from buquet.ledger.ledger import Ledger
 from buquet.ledger.reader import SINGLE_BATCH_ERRORS, Loaded
-from buquet.store import walk
 
 logger = logging.getLogger("buquet.client.query.ended")  # users filter by this name
 
@@ -45,9 +40,6 @@ MAX_FIRST_PAGE_REQUESTS = 140
 """How many store requests the command line or dashboard may make for the first page of a task list,
 or for a quick count. Reads of workers' records and of the batches that they are busy with are
 extra."""
-
-ListedEnded = tuple[EndedKey, datetime]
-"""An `ended` key, and the time when it was written."""
 
 
 class TaskFinder(Protocol):
@@ -167,8 +159,8 @@ class EndedIndex:
             unread.clear()
             return sorted(chain.from_iterable(found), key=ended_at, reverse=True)
 
-        by_minute = groupby(self.walk_selected(status, wanted), key=lambda listed: listed[0].minute)
-        for _, found in by_minute:
+        selected = walk_selected_ended(self._ledger.store, status, wanted)
+        for _, found in groupby(selected, key=lambda listed: listed[0].minute):
             # A key's write time is when the first of its tasks finished, so it gives only a rough
             # order. Read several batches, and sort their tasks together.
             entries = iter(sorted(found, key=itemgetter(1), reverse=True))
@@ -188,24 +180,6 @@ class EndedIndex:
             key=lambda each: each[0].batch_id,
         )
         return chain.from_iterable(found)
-
-    def walk_selected(self, status: TaskStatus, wanted: Selection) -> Iterator[ListedEnded]:
-        """Walk the keys of a status that lie between a selection's `since` and `until`."""
-        until = minute_of(wanted.until) if wanted.until else None
-        return self.walk(status, wanted.first_minute, until)
-
-    def walk(
-        self, status: TaskStatus, since: int, until: int | None = None
-    ) -> Iterator[ListedEnded]:
-        """Yield a status's keys, newest minute first."""
-        after = "" if until is None else EndedKey(status, until, "").key
-        for listed in walk(self._ledger.store, keys.ended_prefix(status), after=after):
-            key = keys.parse_ended(listed.key)
-            if key is None:
-                continue
-            if key.minute < since:
-                return
-            yield key, listed.modified
 
     def tasks_of(self, key: EndedKey, modified: datetime) -> list[Task]:
         """Return the tasks that a key in the index of ended tasks refers to.

@@ -20,15 +20,11 @@ from buquet.client.query.candidates import (
     KeyLister,
     candidates_of,
     estimate_pages,
+    walk_selected_ended,
 )
 from buquet.client.query.counting import TaskCounter
 from buquet.client.query.listed import ListedCandidates
-from buquet.client.query.listing import (
-    MAX_SORTED_BATCHES,
-    EndedIndex,
-    Search,
-    read_batch,
-)
+from buquet.client.query.listing import MAX_SORTED_BATCHES, EndedIndex, Search, read_batch
 from buquet.client.query.read_ahead import ReadAhead, reading_threads
 from buquet.client.query.selection import Selection
 from buquet.client.query.sort_buffer import SortBuffer
@@ -93,8 +89,7 @@ class KeyQueries:
         if len(final) < len(wanted.statuses):
             listed = unfinished = sum(1 for _ in candidates_of(walk(store, keys.READY), wanted))
         if final.issubset(INDEXED_STATUSES):
-            index = EndedIndex(self._ledger)
-            objects = sum(1 for status in final for _ in index.walk_selected(status, wanted))
+            objects = sum(1 for status in final for _ in walk_selected_ended(store, status, wanted))
             listed += objects
         else:
             page = store.list(keys.BATCHES)  # a random sample

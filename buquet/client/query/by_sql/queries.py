@@ -10,16 +10,9 @@ from attrs import frozen
 
 from buquet.client.query import counting
 from buquet.client.query.by_sql import sql
-from buquet.client.query.candidates import (
-    CandidateBatch,
-)
+from buquet.client.query.candidates import CandidateBatch
 from buquet.client.query.counting import TaskCounter
-from buquet.client.query.listing import (
-    MAX_SORTED_BATCHES,
-    EndedIndex,
-    Search,
-    read_batch,
-)
+from buquet.client.query.listing import MAX_SORTED_BATCHES, EndedIndex, Search, read_batch
 from buquet.client.query.read_ahead import ReadAhead
 from buquet.client.query.selection import Selection
 from buquet.client.query.stats import LateCount

@@ -14,6 +14,8 @@ from buquet.client.query import counting
 from buquet.client.query.candidates import (
     CandidateBatch,
     KeyLister,
+    ListedEnded,
+    walk_selected_ended,
 )
 from buquet.client.query.counting import TaskCounter
 from buquet.client.query.in_bulk.reads import (
@@ -24,11 +26,7 @@ from buquet.client.query.in_bulk.reads import (
 )
 from buquet.client.query.in_bulk.scanner import BulkScanner, is_search_cheaper
 from buquet.client.query.listed import ListedCandidates
-from buquet.client.query.listing import (
-    EndedIndex,
-    ListedEnded,
-    Search,
-)
+from buquet.client.query.listing import EndedIndex, Search
 from buquet.client.query.selection import Selection
 from buquet.client.query.sort_buffer import MAX_SORTED_COPIES, SortBuffer
 from buquet.client.query.stats import LateCount, may_be_late
@@ -67,7 +65,7 @@ class BulkQueries:
 
     def find_ended(self, search: Search, wanted: Selection, status: TaskStatus) -> Iterator[Task]:
         """Follow the newest `ended` keys of a status, and search for the rest if there are many."""
-        listed = EndedIndex(self._ledger).walk_selected(status, wanted)
+        listed = walk_selected_ended(self._ledger.store, status, wanted)
         return self._read(search, _ended_candidates(listed, self._lister(search, wanted)), wanted)
 
     def find_tasks(self, search: Search, wanted: Selection) -> Iterator[Task]:

@@ -7,8 +7,8 @@ from contextlib import suppress
 from itertools import chain, islice
 from typing import cast
 
-from buquet.client.query.candidates import CandidateBatch
-from buquet.client.query.listing import EndedIndex, ListedEnded, tasks_under
+from buquet.client.query.candidates import CandidateBatch, ListedEnded
+from buquet.client.query.listing import EndedIndex, tasks_under
 from buquet.client.query.read_ahead import PrefetchedStore, ReadAhead
 from buquet.core import keys
 from buquet.core.model import Batch, Task, changed
