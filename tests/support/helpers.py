@@ -43,10 +43,10 @@ def shrink_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shrink the pages of a store in memory, so that a tenth of the tasks make a large queue."""
     for path, size in {
         "store.memory.PAGE": PAGE,
-        "client.query.by_key.scanner.PAGE": PAGE,
+        "client.query.by_key.queries.PAGE": PAGE,
         "client.query.candidates.PAGE": PAGE,
         "client.query.changes.PAGE": PAGE,
-        "client.query.in_bulk.scanner.PAGE": PAGE,
+        "client.query.in_bulk.queries.PAGE": PAGE,
         "client.query.listed.PAGE": PAGE,
         "sweeper.choosing.OLDEST_BATCHES_READ_PER_SWEEP": PAGE,
         "worker.scheduler.finding.scans.PAGE": PAGE,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
@@ -14,18 +14,19 @@ from attrs import evolve, frozen
 
 from buquet.client.query import counting
 from buquet.client.query.budget import BudgetExhausted, MeteredStore
-from buquet.client.query.by_key.scanner import KeyScanner, read_object
 from buquet.client.query.candidates import (
     CandidateBatch,
+    JournalProgress,
     KeyLister,
     candidates_of,
     estimate_pages,
+    newest_first,
     walk_selected_ended,
 )
 from buquet.client.query.counting import TaskCounter
-from buquet.client.query.listed import ListedCandidates
+from buquet.client.query.listed import FEW_READS, ListedCandidates
 from buquet.client.query.listing import MAX_SORTED_BATCHES, EndedIndex, Search, read_batch
-from buquet.client.query.read_ahead import ReadAhead, reading_threads
+from buquet.client.query.read_ahead import ReadAhead, read_each, reading_threads
 from buquet.client.query.selection import Selection
 from buquet.client.query.sort_buffer import SortBuffer
 from buquet.client.query.stats import LateCount
@@ -33,7 +34,8 @@ from buquet.core import keys
 from buquet.core.index import INDEXED_STATUSES
 from buquet.core.model import Batch, Task, TaskStatus
 from buquet.ledger.ledger import Ledger
-from buquet.store import PAGE, Store, walk
+from buquet.ledger.reader import SINGLE_BATCH_ERRORS
+from buquet.store import PAGE, Listed, Store, walk
 
 
 @frozen
@@ -63,7 +65,7 @@ class KeyQueries:
 
         A task is held back until no unread batch can have a newer one.
         """
-        lister = KeyLister(search.ledger.store, wanted, search.meter, KeyScanner(self._ledger))
+        lister = KeyLister(search.ledger.store, wanted, search.meter, self)
         records_ahead = evolve(search.ahead, advance=lambda _: None)  # records aren't batches
         held = SortBuffer(MAX_SORTED_BATCHES)
         precision = timedelta(seconds=1)
@@ -121,10 +123,61 @@ class KeyQueries:
     def count_ended_per_minute(self, _since: int) -> None:
         """Return None, since completed tasks have no index, and reading them all is too slow."""
 
+    # --- the steps of `Scanner`, with which a list finds its candidates
+
+    def walk(
+        self, lister: KeyLister, prefix: str, first: list[Listed] | None, after: str
+    ) -> list[CandidateBatch]:
+        """List keys page by page, until the budget of requests runs out."""
+        listed = list(first or ())
+        if first is None or len(first) == PAGE:
+            pages = max(lister.pages_left(), 1)
+            most = None if math.isinf(pages) else int(pages) * PAGE
+            rest = walk(lister.store, prefix, after=first[-1].key if first else after)
+            listed += islice(rest, most)
+            lister.meter.has_run_out |= len(listed) - len(first or ()) == most
+        return list(candidates_of(listed, lister.wanted))
+
+    def probe(self, batch_ids: Collection[str]) -> list[CandidateBatch]:
+        """Read batches in parallel, and keep them, so that the list need not read them again.
+
+        These reads don't count toward the list's budget.
+        """
+        read = partial(_read_object, self._ledger)
+        return newest_first(
+            CandidateBatch(batch.id, max(task.updated_at for task in batch.tasks), batch=batch)
+            for batch in read_each(self._ledger.store, read, sorted(batch_ids))
+            if batch and batch.tasks
+        )
+
+    def with_objects(self, lister: KeyLister, batch_ids: set[str]) -> Iterable[CandidateBatch]:
+        """Pick the batches from the keys of all objects."""
+        return [each for each in lister.objects if each.batch_id in batch_ids]
+
+    def is_journal_useful(self, lister: KeyLister, progress: JournalProgress) -> bool:
+        """Compare the requests for the journal with the reads and listings that it spares."""
+        if progress.requests <= len(progress.unwanted_ids) + FEW_READS:
+            return True
+        # A large bucket may take a request for each batch, so that its age makes no list slower.
+        return (
+            not lister.is_small
+            and progress.requests <= len(progress.batch_ids) + lister.walk_requests
+        )
+
 
 def _read(ledger: Ledger, candidate: CandidateBatch) -> Batch | None:
     if candidate.batch:
         return candidate.batch
     if candidate.needs_object:
-        return read_object(ledger, candidate.batch_id)
+        return _read_object(ledger, candidate.batch_id)
     return read_batch(ledger, candidate.batch_id, candidate.entry)
+
+
+def _read_object(ledger: Ledger, batch_id: str) -> Batch | None:
+    """Read a batch's object; None if there is none, or if it can't be read, which is logged."""
+    try:
+        loaded = ledger.load_object(batch_id)
+    except SINGLE_BATCH_ERRORS as error:
+        ledger.log_skipped(batch_id, error)
+        return None
+    return loaded.batch if loaded else None

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from datetime import datetime
 from functools import partial
 from itertools import chain, islice
@@ -12,9 +12,14 @@ from attrs import evolve, frozen
 
 from buquet.client.query import counting
 from buquet.client.query.candidates import (
+    RECENT_TASKS_TO_LIST,
     CandidateBatch,
+    JournalProgress,
     KeyLister,
     ListedEnded,
+    candidates_of,
+    earliest_write,
+    newest_first,
     walk_selected_ended,
 )
 from buquet.client.query.counting import TaskCounter
@@ -24,20 +29,22 @@ from buquet.client.query.in_bulk.reads import (
     read_ended_tasks,
     with_inputs,
 )
-from buquet.client.query.in_bulk.scanner import BulkScanner, is_search_cheaper
 from buquet.client.query.listed import ListedCandidates
 from buquet.client.query.listing import EndedIndex, Search
 from buquet.client.query.selection import Selection
 from buquet.client.query.sort_buffer import MAX_SORTED_COPIES, SortBuffer
 from buquet.client.query.stats import LateCount, may_be_late
+from buquet.client.query.words import header_spellings, required_words
+from buquet.clock import EPOCH
 from buquet.core import keys
 from buquet.core.backlog import NEAR_DEADLINE, Backlog
 from buquet.core.calls import DJANGO_PREFIX
 from buquet.core.index import INDEXED_STATUSES
 from buquet.core.keys import Entry
 from buquet.core.model import FLAT_KEYS, Task, TaskStatus
+from buquet.core.times import rfc3339
 from buquet.ledger.ledger import Ledger
-from buquet.store import PAGE
+from buquet.store import PAGE, Listed
 from buquet.store.bulk_reads import BulkReads, ObjectFilter
 
 MAX_EXACT_BATCHES_IN_BULK = 3000
@@ -46,6 +53,9 @@ MAX_EXACT_BATCHES_IN_BULK = 3000
 MAX_DECODED_TASKS = 10_000
 """Above `MAX_EXACT_BATCHES`, a count is estimated if it would have to decode more tasks than this.
 Otherwise, each refresh of the dashboard could take seconds of CPU time."""
+
+SEARCHED_BATCHES_PER_READ = 50
+"""Reading one batch is taken to cost as much as letting the store search this many."""
 
 _MIXED_BATCHES = ObjectFilter(words=[[b"schedule_at", f'"{FLAT_KEYS}",'.encode()]])
 """Finds the batches whose tasks may differ in due time, or use a feature such as dependencies."""
@@ -66,17 +76,14 @@ class BulkQueries:
     def find_ended(self, search: Search, wanted: Selection, status: TaskStatus) -> Iterator[Task]:
         """Follow the newest `ended` keys of a status, and search for the rest if there are many."""
         listed = walk_selected_ended(self._ledger.store, status, wanted)
-        return self._read(search, _ended_candidates(listed, self._lister(search, wanted)), wanted)
+        lister = KeyLister(self._ledger.store, wanted, search.meter, self)
+        return self._read(search, _ended_candidates(listed, lister), wanted)
 
     def find_tasks(self, search: Search, wanted: Selection) -> Iterator[Task]:
         """Read the batches that the index, the journal and then a search lead to."""
-        lister = self._lister(search, wanted)
+        lister = KeyLister(self._ledger.store, wanted, search.meter, self)
         groups = ListedCandidates(self._ledger, lister, BulkReadAhead(threads=1))
         return self._read(search, groups, wanted)
-
-    def _lister(self, search: Search, wanted: Selection) -> KeyLister:
-        scanner = BulkScanner(self._ledger, self._bulk_reads)
-        return KeyLister(self._ledger.store, wanted, search.meter, scanner)
 
     def _read(
         self, search: Search, groups: Iterable[Iterable[CandidateBatch]], wanted: Selection
@@ -168,6 +175,68 @@ class BulkQueries:
     def count_ended_per_minute(self, _since: int) -> None:
         """Return None, since the table has no index by time, and a search of it is too slow."""
 
+    # --- the steps of `Scanner`, with which a list finds its candidates
+
+    def walk(
+        self, lister: KeyLister, prefix: str, first: list[Listed] | None, after: str
+    ) -> list[CandidateBatch]:
+        """Let the server search under a prefix, unless the first page has the whole index."""
+        wanted = lister.wanted
+        if prefix != keys.BATCHES and first is not None and len(first) != PAGE:
+            return list(candidates_of(first, wanted))
+        object_filter = _object_filter(wanted)
+        matches = candidates_of(self._bulk_reads.search(prefix, object_filter, after=after), wanted)
+        if prefix == keys.BATCHES or object_filter == ObjectFilter():
+            return list(matches)
+        # An entry that doesn't match may belong to a batch whose object does.
+        matching_ids = {each.batch_id for each in matches}
+        entries = candidates_of(
+            self._bulk_reads.search(prefix, ObjectFilter(), after=after), wanted
+        )
+        return [evolve(each, needs_object=each.batch_id not in matching_ids) for each in entries]
+
+    def probe(self, batch_ids: Collection[str]) -> list[CandidateBatch]:
+        """Read batches together, and note only when each has last changed."""
+        candidates = [CandidateBatch(each, EPOCH, needs_object=True) for each in sorted(batch_ids)]
+        # Reading a batch again is cheap, and keeping all of them could take too much memory.
+        return newest_first(
+            CandidateBatch(batch.id, max(task.updated_at for task in batch.tasks))
+            for batch, _ in read_batches(self._ledger, self._bulk_reads, candidates)
+            if batch and batch.tasks
+        )
+
+    def with_objects(self, lister: KeyLister, batch_ids: set[str]) -> Iterable[CandidateBatch]:
+        """Pick the batches from a search, or leave it to the list to try reading each object."""
+        if _is_search_cheaper(lister, len(batch_ids)):
+            return [each for each in lister.objects if each.batch_id in batch_ids]
+        started = (each for each in lister.all_entries if each.batch_id in batch_ids)
+        return (evolve(each, needs_object=True) for each in started)
+
+    def is_journal_useful(self, lister: KeyLister, progress: JournalProgress) -> bool:
+        """Compare the reads that the journal has led to with a search."""
+        return not _is_search_cheaper(lister, progress.entry_count)
+
+
+def _is_search_cheaper(lister: KeyLister, reads: int) -> bool:
+    """Return whether a list that has read this many batches should search for the rest.
+
+    A search examines the whole history, which would slow down a list of a few recent tasks.
+    """
+    if reads <= RECENT_TASKS_TO_LIST:
+        return False
+    return reads * SEARCHED_BATCHES_PER_READ > lister.walk_requests * PAGE
+
+
+def _object_filter(wanted: Selection) -> ObjectFilter:
+    words = [[word.encode() for word in group] for group in required_words(wanted)]
+    if wanted.statuses and TaskStatus.PENDING not in wanted.statuses:  # which isn't stored
+        words.append([f'"{status}"'.encode() for status in wanted.statuses])
+    return ObjectFilter(
+        words=(*header_spellings(wanted), *words),
+        written_since=earliest_write(wanted),
+        updated_before=rfc3339(wanted.until) if wanted.until else "",
+    )
+
 
 def _ended_candidates(
     listed: Iterable[ListedEnded], lister: KeyLister
@@ -177,7 +246,7 @@ def _ended_candidates(
     for count, (key, _) in enumerate(listed):
         # A key's write time is only that of its first task.
         minute_end = keys.time_of_epoch_minute(key.minute + 1)
-        if is_search_cheaper(lister, count):
+        if _is_search_cheaper(lister, count):
             # The keys of one minute are in no order, so leave this whole minute to the search.
             yield [each for each in unread if each.modified > minute_end]
             yield lister.objects
