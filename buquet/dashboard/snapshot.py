@@ -5,13 +5,11 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
-from typing import cast
 
 from attrs import define, field, frozen
 
 from buquet.client.query import stats
-from buquet.client.query.budget import MeteredStore
-from buquet.client.query.stats import Stats
+from buquet.client.query.stats import EndedByMinute, Stats
 from buquet.client.queue import Queue
 from buquet.concurrency.threads import taking_turns
 from buquet.core.keys import minute_of
@@ -19,7 +17,6 @@ from buquet.core.model import Task
 from buquet.core.records import Ended, WorkerRecord
 from buquet.core.timing import ended_at
 from buquet.errors import BuquetError
-from buquet.store import Store
 
 REFRESH_SECONDS = 10
 """The shortest time between two snapshots."""
@@ -30,10 +27,6 @@ is therefore cached for 20 seconds."""
 
 ENDED_TASKS_WINDOW_MINUTES = 60
 """How many minutes of ended tasks a snapshot covers."""
-
-RECOUNTED_MINUTES = 2
-"""How far a count of stored tasks overlaps the last one, since a commit may wait for its lock.
-Earlier minutes are not read again: a busy hour has too many tasks for each refresh."""
 
 
 @frozen
@@ -58,8 +51,8 @@ class SnapshotCache:
     _expires_at: float = 0.0
     _records: dict[str, WorkerRecord] = field(factory=dict)
     """The worker records seen in the last hour, including workers that have stopped."""
-    _stored_ends: dict[int, Ended] = field(factory=dict)
-    """On SQLite, how many stored tasks have ended in each minute of the last snapshot."""
+    _counted_ends: EndedByMinute = field(factory=dict)
+    """How many tasks the last snapshot has found in the store, by the minute of their end."""
 
     def snapshot(self, *, after: datetime | None = None) -> QueueSnapshot:
         """Return the cached snapshot, or a new one if it is stale or was taken before `after`.
@@ -89,46 +82,38 @@ class SnapshotCache:
         self._cached = None
 
     def _take_snapshot(self) -> tuple[QueueSnapshot | BuquetError, int]:
-        queue = self._queue
-        store = MeteredStore(queue.store)
-        if queue.inspector.queries.needs_budget:
-            queue = Queue(cast(Store, store))
+        inspector, meter = self._queue.inspector.metered()
         read_ends: dict[int, Counter[str]] = defaultdict(Counter)
 
         def count_end(task: Task) -> None:
             read_ends[minute_of(ended_at(task))][task.status] += 1
 
         try:
-            workers = queue.inspector.with_task_names(queue.workers())
-            known = self._queue.inspector.queue_by_type(workers)  # the copy has no handlers
-            found = queue.inspector.stats(workers, known=known, on_ended=count_end)
-            now = queue.now()
+            workers = inspector.with_task_names(inspector.workers())
+            found = inspector.stats(workers, on_ended=count_end)
+            now = self._queue.now()
             self._remember_workers(workers, now)
             ended = stats.ended_per_minute(
                 self._records.values(), now, minutes=ENDED_TASKS_WINDOW_MINUTES
             )
             ended = self._with_stored_ends(ended, read_ends)
-            return QueueSnapshot(now, workers, ended, found, bool(self._stored_ends)), store.spent
+            has_stored_ends = inspector.queries.counts_completed_tasks
+            return QueueSnapshot(now, workers, ended, found, has_stored_ends), meter.spent
         except BuquetError as error:  # cached like a snapshot
-            return error, store.spent
+            return error, meter.spent
 
     def _with_stored_ends(
         self, reported: Sequence[Ended], read_ends: Mapping[int, Counter[str]]
     ) -> tuple[Ended, ...]:
         """Count the stored tasks of each minute, and keep what workers report if that is more.
 
-        The store lacks pruned tasks, and the older tasks of a unique key.
+        The store lacks pruned tasks, and the older tasks of a unique key. Workers' reports lack the
+        failures of a stopped worker, whose record is gone, although the tiles still count them.
         """
-        minutes = [ended.minute for ended in reported]
-        last_counted = max(self._stored_ends, default=0)
-        since = max(last_counted - RECOUNTED_MINUTES, minutes[0])
-        counted = self._queue.inspector.queries.count_ended_per_minute(since)
-        if counted is None:
-            # A stopped worker's record is gone, but the tiles still count its failures.
-            return tuple(_with_read_ends(each, read_ends[each.minute]) for each in reported)
-        known = self._stored_ends | {ended.minute: ended for ended in counted}
-        self._stored_ends = {minute: known.get(minute, Ended(minute)) for minute in minutes}
-        return tuple(map(_larger_counts, reported, self._stored_ends.values()))
+        read = {each.minute: _as_ended(each.minute, read_ends[each.minute]) for each in reported}
+        queries = self._queue.inspector.queries
+        self._counted_ends = queries.count_ended_per_minute(read, self._counted_ends)
+        return tuple(map(_larger_counts, reported, self._counted_ends.values()))
 
     def _remember_workers(self, workers: Iterable[WorkerRecord], now: datetime) -> None:
         earliest = now - timedelta(minutes=ENDED_TASKS_WINDOW_MINUTES)
@@ -138,9 +123,8 @@ class SnapshotCache:
         }
 
 
-def _with_read_ends(reported: Ended, read: Counter[str]) -> Ended:
-    stored = Ended(reported.minute, failed=read["failed"], expired=read["expired"])
-    return _larger_counts(reported, stored)
+def _as_ended(minute: int, read: Counter[str]) -> Ended:
+    return Ended(minute, failed=read["failed"], expired=read["expired"])
 
 
 def _larger_counts(reported: Ended, stored: Ended) -> Ended:

@@ -13,11 +13,12 @@ from functools import partial
 from itertools import islice, pairwise
 from operator import attrgetter
 
-from attrs import evolve
+from attrs import Factory, define, evolve
 
 from buquet.client import hints
 from buquet.client.query import counting, listing
 from buquet.client.query.arguments import HandlerLookup
+from buquet.client.query.budget import MeteredStore
 from buquet.client.query.by_key.queries import KeyQueries
 from buquet.client.query.by_sql.queries import SqlQueries
 from buquet.client.query.changes import BatchChanges
@@ -73,24 +74,26 @@ def queries_for(ledger: Ledger) -> KeyQueries | BulkQueries | SqlQueries:
     return KeyQueries(ledger)
 
 
+@define(eq=False, repr=False, slots=False)
 class Inspector:
     """The queries that the command line and the dashboard need beyond those of `Queue`.
 
     Those layers are not allowed to use the ledger directly.
     """
 
-    def __init__(
-        self,
-        ledger: Ledger,
-        declared_queues: Callable[[], Mapping[str, str]],
-        handler_of: HandlerLookup,
-    ) -> None:
-        self._ledger = ledger
-        self.queries = queries_for(ledger)
-        self._handler_of = handler_of
-        self.declared_queues = declared_queues
-        """Returns the queue names of the types whose functions this process knows."""
-        self._opened_at = ledger.store.clock.monotonic()
+    _ledger: Ledger
+    declared_queues: Callable[[], Mapping[str, str]]
+    """Returns the queue names of the types whose functions this process knows."""
+    _handler_of: HandlerLookup
+    _opened_at: float = Factory(lambda self: self._ledger.store.clock.monotonic(), takes_self=True)
+
+    def __attrs_post_init__(self) -> None:
+        self.queries = queries_for(self._ledger)
+
+    def metered(self) -> tuple[Inspector, MeteredStore]:
+        """Return a copy, and a meter that counts those of its requests that need a budget."""
+        meter = MeteredStore(self._ledger.store)
+        return evolve(self, ledger=self.queries.metered_ledger(meter)), meter
 
     def queue_by_type(self, workers: Iterable[WorkerRecord] | None = None) -> dict[str, str]:
         """Return the queue name of each task type that live workers or this process know.
@@ -300,7 +303,6 @@ class Inspector:
         workers: Collection[WorkerRecord],
         only: QueueFilter | None = None,
         *,
-        known: Mapping[str, str] | None = None,
         is_quick: bool = True,
         can_sample_ended: bool = False,
         announce_reads: Callable[[int], object] = lambda _: None,
@@ -308,16 +310,13 @@ class Inspector:
     ) -> Stats:
         """Count the queue's tasks. `workers` are the worker records that the caller has read.
 
-        `only` restricts the count to some named queues. `known` is the result of `queue_by_type`,
-        if the caller already has it. For the other arguments, see `counting.TaskCounter`.
+        `only` restricts the count to some named queues. For the other arguments, see
+        `counting.TaskCounter`.
 
         Raises:
             InvalidOptions: if the types of a wanted queue are not known, unless the count is quick.
         """
-        if only:
-            known = only.queue_by_type
-        elif not known:
-            known = self.queue_by_type(workers)
+        known = only.queue_by_type if only else self.queue_by_type(workers)
         counter = counting.TaskCounter(
             self._ledger,
             self._ledger.now(),

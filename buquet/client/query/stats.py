@@ -27,6 +27,8 @@ from buquet.core.records import (
 )
 from buquet.pickles import public
 
+EndedByMinute = Mapping[int, Ended]
+
 
 @public
 @frozen

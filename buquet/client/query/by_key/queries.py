@@ -29,7 +29,7 @@ from buquet.client.query.listing import MAX_SORTED_BATCHES, EndedIndex, Search, 
 from buquet.client.query.read_ahead import ReadAhead, read_each, reading_threads
 from buquet.client.query.selection import Selection
 from buquet.client.query.sort_buffer import SortBuffer
-from buquet.client.query.stats import LateCount
+from buquet.client.query.stats import EndedByMinute, LateCount
 from buquet.core import keys
 from buquet.core.index import INDEXED_STATUSES
 from buquet.core.model import Batch, Task, TaskStatus
@@ -43,14 +43,18 @@ class KeyQueries:
     """Finds and counts tasks by listing keys and reading objects."""
 
     _ledger: Ledger
-    needs_budget = True
+    counts_completed_tasks = False
+
+    def metered_ledger(self, meter: MeteredStore) -> Ledger:
+        """Return a ledger that reads through `meter`."""
+        return Ledger(cast(Store, meter))
 
     def search(
         self, wanted: Selection, most_requests: float, advance: Callable[[int], object]
     ) -> Search:
         """Start a list, which stops after `most_requests` requests."""
         meter = MeteredStore(self._ledger.store, most_requests)
-        ledger = self._ledger if math.isinf(most_requests) else Ledger(cast(Store, meter))
+        ledger = self._ledger if math.isinf(most_requests) else self.metered_ledger(meter)
         threads = reading_threads(self._ledger.store)
         ahead = ReadAhead(threads, lambda: most_requests - meter.spent, advance)
         return Search(self, wanted, ledger, ahead, meter)
@@ -120,8 +124,9 @@ class KeyQueries:
         """Read the overdue batches, or a sample of them."""
         return counting.count_late(self._ledger, wanted)
 
-    def count_ended_per_minute(self, _since: int) -> None:
-        """Return None, since completed tasks have no index, and reading them all is too slow."""
+    def count_ended_per_minute(self, read: EndedByMinute, _last: EndedByMinute) -> EndedByMinute:
+        """Return `read`, since completed tasks have no index, and reading them all is too slow."""
+        return read
 
     # --- the steps of `Scanner`, with which a list finds its candidates
 

@@ -9,13 +9,14 @@ from itertools import chain, islice, repeat
 from attrs import frozen
 
 from buquet.client.query import counting
+from buquet.client.query.budget import MeteredStore
 from buquet.client.query.by_sql import sql
 from buquet.client.query.candidates import CandidateBatch
 from buquet.client.query.counting import TaskCounter
 from buquet.client.query.listing import MAX_SORTED_BATCHES, EndedIndex, Search, read_batch
 from buquet.client.query.read_ahead import ReadAhead
 from buquet.client.query.selection import Selection
-from buquet.client.query.stats import LateCount
+from buquet.client.query.stats import EndedByMinute, LateCount
 from buquet.core import keys
 from buquet.core.index import INDEXED_STATUSES
 from buquet.core.model import Task, TaskStatus
@@ -30,6 +31,10 @@ TASKS_PER_ROUND = (1, 50, 150, 1000, 10_000)
 Only the tasks of one round are kept in memory, so a batch may be read again in the next.
 """
 
+RECOUNTED_MINUTES = 2
+"""How far a count of stored tasks overlaps the last one, since a commit may wait for its lock.
+Earlier minutes are not read again: a busy hour has too many tasks for each refresh."""
+
 
 @frozen
 class SqlQueries:
@@ -37,7 +42,12 @@ class SqlQueries:
 
     _ledger: Ledger
     _store: LocalSqlStore
-    needs_budget = False
+    counts_completed_tasks = True
+    """Whether `count_ended_per_minute` includes them."""
+
+    def metered_ledger(self, _meter: MeteredStore) -> Ledger:
+        """Return the ledger as it is, since this store's requests need no budget."""
+        return self._ledger
 
     def search(self, wanted: Selection, _most: float, advance: Callable[[int], object]) -> Search:
         """Start a list, without a limit on its requests."""
@@ -119,6 +129,13 @@ class SqlQueries:
         )
         return LateCount(number, has_workers=bool(counter.live_workers))
 
-    def count_ended_per_minute(self, since: int) -> list[Ended]:
-        """Count the stored tasks that ended in each minute since one."""
-        return sql.count_ended_per_minute(self._store, since)
+    def count_ended_per_minute(self, read: EndedByMinute, last: EndedByMinute) -> EndedByMinute:
+        """Count the stored tasks that ended in each minute of `read`.
+
+        `read` has the tasks that a count of `Stats` has come across, and `last` is the last result.
+        """
+        last_counted = max(last, default=0)
+        since = max(last_counted - RECOUNTED_MINUTES, min(read))
+        counted = {ended.minute: ended for ended in sql.count_ended_per_minute(self._store, since)}
+        known = {**last, **counted}
+        return {minute: known.get(minute, Ended(minute)) for minute in read}

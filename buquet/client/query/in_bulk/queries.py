@@ -11,6 +11,7 @@ from itertools import chain, islice
 from attrs import evolve, frozen
 
 from buquet.client.query import counting
+from buquet.client.query.budget import MeteredStore
 from buquet.client.query.candidates import (
     RECENT_TASKS_TO_LIST,
     CandidateBatch,
@@ -33,7 +34,7 @@ from buquet.client.query.listed import ListedCandidates
 from buquet.client.query.listing import EndedIndex, Search
 from buquet.client.query.selection import Selection
 from buquet.client.query.sort_buffer import MAX_SORTED_COPIES, SortBuffer
-from buquet.client.query.stats import LateCount, may_be_late
+from buquet.client.query.stats import EndedByMinute, LateCount, may_be_late
 from buquet.client.query.words import header_spellings, required_words
 from buquet.clock import EPOCH
 from buquet.core import keys
@@ -67,7 +68,11 @@ class BulkQueries:
 
     _ledger: Ledger
     _bulk_reads: BulkReads
-    needs_budget = False
+    counts_completed_tasks = False
+
+    def metered_ledger(self, _meter: MeteredStore) -> Ledger:
+        """Return the ledger as it is, since this store's requests need no budget."""
+        return self._ledger
 
     def search(self, wanted: Selection, _most: float, advance: Callable[[int], object]) -> Search:
         """Start a list, without a limit on its requests."""
@@ -172,8 +177,9 @@ class BulkQueries:
         """Read the overdue batches one by one, or a sample of them."""
         return counting.count_late(self._ledger, wanted)
 
-    def count_ended_per_minute(self, _since: int) -> None:
-        """Return None, since the table has no index by time, and a search of it is too slow."""
+    def count_ended_per_minute(self, read: EndedByMinute, _last: EndedByMinute) -> EndedByMinute:
+        """Return `read`, since the table has no index by time, and a search of it is too slow."""
+        return read
 
     # --- the steps of `Scanner`, with which a list finds its candidates
 
