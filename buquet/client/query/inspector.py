@@ -20,6 +20,7 @@ from buquet.client.query import counting, listing
 from buquet.client.query.arguments import HandlerLookup
 from buquet.client.query.budget import MeteredStore
 from buquet.client.query.by_key.queries import KeyQueries
+from buquet.client.query.by_key.sources import FromJournal, FromWalk
 from buquet.client.query.by_sql.queries import SqlQueries
 from buquet.client.query.changes import BatchChanges
 from buquet.client.query.in_bulk.queries import BulkQueries
@@ -71,7 +72,7 @@ def queries_for(ledger: Ledger) -> KeyQueries | BulkQueries | SqlQueries:
         return SqlQueries(ledger, ledger.store)
     if bulk_reads := abilities_of(ledger.store).bulk_reads:
         return BulkQueries(ledger, bulk_reads)
-    return KeyQueries(ledger)
+    return KeyQueries(ledger, FromJournal() if ledger.journal else FromWalk())
 
 
 @define(eq=False, repr=False, slots=False)

@@ -1,6 +1,6 @@
 """Decides which batches to read for a task list, and in which order, on a store without SQL.
 
-Batch keys are not sorted by time. So a list reads the index, then the journal while that is whole
+Batch keys are not sorted by time. So a list reads the index, then any journal while that is whole
 and useful, and walks all keys only if the caller reads past those.
 """
 
@@ -57,14 +57,42 @@ MAX_PROBES_IN_SMALL_BUCKET = 40
 _JOURNAL_END = "journal end"
 _BACKLOG_START = "backlog start"
 
+Groups = Iterable[Iterable[CandidateBatch]]
+"""Candidates in groups. Each group costs requests, so a caller that reads ahead should not look
+beyond the current one. A batch may occur more than once."""
+
+
+def candidate_groups(ledger: Ledger, lister: KeyLister, by_last_change: Groups) -> Groups:
+    """Find the batches that may have matching tasks, last changed first.
+
+    `by_last_change` is `JournalCandidates`, or else `walked_candidates`. Some filters have a
+    shortcut before it, or instead of it.
+    """
+    wanted = lister.wanted
+    if wanted.retrying or (wanted.due_after and set(wanted.statuses) == {TaskStatus.PENDING}):
+        yield _not_yet_due(lister)
+    if wanted.has_only_started_tasks:
+        yield from _started(ledger, lister)
+    else:
+        yield from by_last_change
+
+
+def walked_candidates(lister: KeyLister, unwanted_ids: Collection[str] = ()) -> Groups:
+    """List the index and, if finished tasks are wanted, the keys of all objects."""
+    # The index comes first: a batch that leaves it later has an object by then.
+    entries = _entries(lister)
+    if not lister.wanted.has_final_status:
+        yield _merged(entries)
+        return
+    yield _merged(entries, (each for each in lister.objects if each.batch_id not in unwanted_ids))
+    # A batch may have ended while the gap was listed.
+    if lister.wanted.has_unfinished_status and lister.index.has_gap:
+        yield newest_first(lister.walk(keys.BATCHES))
+
 
 @define(eq=False, slots=False)
-class ListedCandidates:
-    """Lists keys to find the batches that may have matching tasks, last changed first.
-
-    It yields them in groups. Each group costs requests, so a caller that reads ahead should not
-    look beyond the current one. A batch may occur more than once.
-    """
+class JournalCandidates:
+    """Yields `Groups` from the index and the journal, to put off a walk over all keys."""
 
     _ledger: Ledger
     """Reads workers' records, which don't count toward the list's budget."""
@@ -78,18 +106,13 @@ class ListedCandidates:
     def __iter__(self) -> Iterator[Iterable[CandidateBatch]]:
         lister = self._lister
         wanted = lister.wanted
-        if wanted.retrying or (wanted.due_after and set(wanted.statuses) == {TaskStatus.PENDING}):
-            yield self._not_yet_due()
-        if wanted.has_only_started_tasks:
-            yield from self._started()
-            return
         # The index comes first: a batch that leaves it later has a record and an object by then.
-        changed = self._changed_in_place() if self._ledger.journal else []
-        entries = self._entries()
-        if not self._wants_final:
+        changed = self._changed_in_place()
+        entries = _entries(lister)
+        if not wanted.has_final_status:
             yield _merged(changed, entries)
             return
-        if self._ledger.journal and (start := whole_since(lister.store, self._workers)):
+        if start := whole_since(lister.store, self._workers):
             listed_at = lister.store.now()
             earliest = max(start, earliest_write(wanted))
             reader = JournalReader(lister.store, earliest, self._records_ahead)
@@ -100,40 +123,13 @@ class ListedCandidates:
                 yield rest
                 return
             self._unwanted_ids -= {each.batch_id for each in lister.index.entries}
-        objects = (each for each in lister.objects if each.batch_id not in self._unwanted_ids)
-        yield _merged(self._entries(), objects)
-        if self._wants_unfinished and lister.index.has_gap:  # a batch may have ended in between
-            yield newest_first(lister.walk(keys.BATCHES))
+        yield from walked_candidates(lister, self._unwanted_ids)
 
     @cached_property
     def _workers(self) -> tuple[WorkerRecord, ...]:
         return tuple(self._ledger.workers.all(threads=reading_threads(self._ledger.store)))
 
-    @property
-    def _wants_unfinished(self) -> bool:
-        return not all(status.is_final for status in self._lister.wanted.statuses)
-
-    @property
-    def _wants_final(self) -> bool:
-        return any(status.is_final for status in self._lister.wanted.statuses)
-
     # --- the index
-
-    def _entries(self) -> Iterator[CandidateBatch]:
-        """Return the index, newest entry first, if unfinished tasks are wanted."""
-        if not self._wants_unfinished:
-            return iter(())
-        index = self._lister.index
-
-        def entries() -> Iterator[CandidateBatch]:
-            yield from (each for each in index.entries if each.modified >= index.complete_since)
-            if index.has_gap:
-                # `heapq.merge` reads one item ahead. Without this marker, it would list the whole
-                # backlog before the caller needs it.
-                yield CandidateBatch(_BACKLOG_START, index.complete_since)
-                yield from self._lister.all_entries
-
-        return entries()
 
     def _changed_in_place(self) -> list[CandidateBatch]:
         """Find the unfinished batches that have likely changed since their entries were written."""
@@ -142,10 +138,10 @@ class ListedCandidates:
         now = self._lister.store.now()
         started_count = sum(may_be_started(entry, now) for entry in entries)
         # Even a small bucket has thousands of keys, which take longer to list than a few reads.
-        needed_reads = len(batch_ids) if self._wants_final else started_count
+        needed_reads = len(batch_ids) if self._lister.wanted.has_final_status else started_count
         if needed_reads > MAX_PROBED_BATCHES and self._lister.is_small:
-            objects = self._objects_of(batch_ids)
-            if self._wants_final and math.isinf(self._lister.meter.most):
+            objects = _objects_of(self._lister, batch_ids)
+            if self._lister.wanted.has_final_status and math.isinf(self._lister.meter.most):
                 self._probed_ids = batch_ids
                 return objects
             # Many running or retrying tasks would use up a page's budget, so only some are probed.
@@ -155,12 +151,6 @@ class ListedCandidates:
             running = running_batch_ids(self._workers)
             batch_ids = set(likely_started(entries, running, now))
         self._probed_ids |= batch_ids
-        return self._lister.scanner.probe(batch_ids)
-
-    def _objects_of(self, batch_ids: Collection[str]) -> list[CandidateBatch]:
-        """Return those of some batches that have an object, by their last change."""
-        if len(batch_ids) > MAX_PROBED_BATCHES and self._lister.is_small:
-            return [each for each in self._lister.objects if each.batch_id in batch_ids]
         return self._lister.scanner.probe(batch_ids)
 
     def _ended(self, earliest: datetime) -> list[Iterator[CandidateBatch]]:
@@ -183,14 +173,15 @@ class ListedCandidates:
         """
         lister = self._lister
         now = lister.store.now()
-        if not self._wants_unfinished and not lister.first_page_reaches(now):
+        wants_unfinished = lister.wanted.has_unfinished_status
+        if not wants_unfinished and not lister.first_page_reaches(now):
             return None
         entries = lister.all_entries if lister.index.has_gap else lister.index.entries
         rest = [
             CandidateBatch(each.batch_id, each.modified, needs_object=True)
             for each in entries
             if each.batch_id not in self._probed_ids
-            and (self._wants_unfinished or (each.entry and may_be_started(each.entry, now)))
+            and (wants_unfinished or (each.entry and may_be_started(each.entry, now)))
         ]
         if not lister.index.has_gap:
             return rest
@@ -227,55 +218,83 @@ class ListedCandidates:
         end = reader.earliest if reader.has_reached_earliest else read_until
         yield CandidateBatch(_JOURNAL_END, end)
 
-    # --- tasks that would be hard to find among a backlog
 
-    def _not_yet_due(self) -> Iterator[CandidateBatch]:
-        """Yield the batches whose entry is not due yet, newest first.
+# --- tasks that would be hard to find among a backlog
 
-        These hold most scheduled and retrying tasks. The others share a batch with due tasks.
-        """
-        now = self._lister.store.now()
-        listed = self._lister.walk(keys.READY, after=keys.ready_minute_prefix(keys.minute_of(now)))
-        for candidate in newest_first(listed):
-            if (
-                candidate.entry is not None
-                and candidate.entry.due > now.timestamp()
-                and self._lister.wanted.retrying in (None, likely_awaits_retry(candidate.entry))
-            ):
-                yield candidate
 
-    def _started(self) -> Iterator[Iterable[CandidateBatch]]:
-        """Find unfinished batches that a worker has written: they have an entry and an object."""
-        lister = self._lister
-        now = lister.store.now()
-        front = list(candidates_of(lister.first_entries, lister.wanted))
-        batch_ids = {
-            each.batch_id for each in front if each.entry and may_be_started(each.entry, now)
-        }
-        has_all = lister.first_page_reaches(now + 2 * PARK_AHEAD_BY)
-        if has_all and (len(batch_ids) <= MAX_BATCHES_PROBED_FOR_CLAIMS or lister.is_small):
-            yield self._objects_of(batch_ids)
-        elif len(lister.first_objects) <= 2 * FEW_READS:
-            yield lister.objects
-        else:
-            if not lister.wanted.retrying:
-                yield self._likely_running(front)
-            entries = (each.entry for each in lister.all_entries if each.entry)
-            batch_ids = {entry.batch_id for entry in entries if may_be_started(entry, now)}
-            yield lister.scanner.with_objects(lister, batch_ids)
+def _not_yet_due(lister: KeyLister) -> Iterator[CandidateBatch]:
+    """Yield the batches whose entry is not due yet, newest first.
 
-    def _likely_running(self, front: list[CandidateBatch]) -> Iterator[CandidateBatch]:
-        """Yield the batches that probably have running tasks.
+    These hold most scheduled and retrying tasks. The others share a batch with due tasks.
+    """
+    now = lister.store.now()
+    listed = lister.walk(keys.READY, after=keys.ready_minute_prefix(keys.minute_of(now)))
+    for candidate in newest_first(listed):
+        if (
+            candidate.entry is not None
+            and candidate.entry.due > now.timestamp()
+            and lister.wanted.retrying in (None, likely_awaits_retry(candidate.entry))
+        ):
+            yield candidate
 
-        Their `modified` is the epoch, so that a list shows their tasks at once, without waiting to
-        sort them.
-        """
-        for record in self._ledger.workers.all():
-            for task_id in record.running:
-                yield CandidateBatch(keys.batch_id_of_task(task_id), EPOCH)
-        # Since their heartbeats, workers have claimed from the front of the queue.
-        likely = sorted(front, key=attrgetter("entry.position"))[:FEW_READS]
-        yield from (CandidateBatch(each.batch_id, EPOCH, each.entry) for each in likely)
+
+def _started(ledger: Ledger, lister: KeyLister) -> Groups:
+    """Find unfinished batches that a worker has written: they have an entry and an object."""
+    now = lister.store.now()
+    front = list(candidates_of(lister.first_entries, lister.wanted))
+    batch_ids = {each.batch_id for each in front if each.entry and may_be_started(each.entry, now)}
+    has_all = lister.first_page_reaches(now + 2 * PARK_AHEAD_BY)
+    if has_all and (len(batch_ids) <= MAX_BATCHES_PROBED_FOR_CLAIMS or lister.is_small):
+        yield _objects_of(lister, batch_ids)
+    elif len(lister.first_objects) <= 2 * FEW_READS:
+        yield lister.objects
+    else:
+        if not lister.wanted.retrying:
+            yield _likely_running(ledger, front)
+        entries = (each.entry for each in lister.all_entries if each.entry)
+        batch_ids = {entry.batch_id for entry in entries if may_be_started(entry, now)}
+        yield lister.scanner.with_objects(lister, batch_ids)
+
+
+def _likely_running(ledger: Ledger, front: list[CandidateBatch]) -> Iterator[CandidateBatch]:
+    """Yield the batches that probably have running tasks.
+
+    Their `modified` is the epoch, so that a list shows their tasks at once, without waiting to
+    sort them.
+    """
+    for record in ledger.workers.all():
+        for task_id in record.running:
+            yield CandidateBatch(keys.batch_id_of_task(task_id), EPOCH)
+    # Since their heartbeats, workers have claimed from the front of the queue.
+    likely = sorted(front, key=attrgetter("entry.position"))[:FEW_READS]
+    yield from (CandidateBatch(each.batch_id, EPOCH, each.entry) for each in likely)
+
+
+# --- shared steps
+
+
+def _entries(lister: KeyLister) -> Iterator[CandidateBatch]:
+    """Return the index, newest entry first, if unfinished tasks are wanted."""
+    if not lister.wanted.has_unfinished_status:
+        return iter(())
+    index = lister.index
+
+    def entries() -> Iterator[CandidateBatch]:
+        yield from (each for each in index.entries if each.modified >= index.complete_since)
+        if index.has_gap:
+            # `heapq.merge` reads one item ahead. Without this marker, it would list the whole
+            # backlog before the caller needs it.
+            yield CandidateBatch(_BACKLOG_START, index.complete_since)
+            yield from lister.all_entries
+
+    return entries()
+
+
+def _objects_of(lister: KeyLister, batch_ids: Collection[str]) -> list[CandidateBatch]:
+    """Return those of some batches that have an object, by their last change."""
+    if len(batch_ids) > MAX_PROBED_BATCHES and lister.is_small:
+        return [each for each in lister.objects if each.batch_id in batch_ids]
+    return lister.scanner.probe(batch_ids)
 
 
 def _merged(*sources: Iterable[CandidateBatch]) -> Iterator[CandidateBatch]:

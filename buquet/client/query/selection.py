@@ -203,6 +203,16 @@ class Selection:
         )
 
     @property
+    def has_unfinished_status(self) -> bool:
+        """Whether pending or running tasks are wanted."""
+        return not all(status.is_final for status in self.statuses)
+
+    @property
+    def has_final_status(self) -> bool:
+        """Whether any finished tasks are wanted."""
+        return any(status.is_final for status in self.statuses)
+
+    @property
     def has_only_started_tasks(self) -> bool:
         """Whether the filters can match only tasks that are running or waiting for a retry."""
         return bool(self.retrying) or set(self.statuses) == {TaskStatus.RUNNING}

@@ -13,6 +13,7 @@ from buquet import Queue, connect
 from buquet.cli.commands.doctor import examine_queue
 from buquet.cli.output import show
 from buquet.client.query.by_key.queries import KeyQueries
+from buquet.client.query.by_key.sources import FromJournal
 from buquet.contrib.postgres import PostgresStore
 from buquet.dashboard import Dashboard, Viewer
 from buquet.store import MemoryStore, open_store
@@ -108,7 +109,10 @@ def test_notices_and_hints_mention_neither_buckets_nor_dollars(cli, url, queue, 
 
     outputs += [cli("report").output, cli("stats").output]
     outputs.append(cli("copy", "--dry-run", url, f"{url}?table=other").output)
-    monkeypatch.setattr("buquet.client.query.inspector.queries_for", KeyQueries)
+    monkeypatch.setattr(
+        "buquet.client.query.inspector.queries_for",
+        lambda ledger: KeyQueries(ledger, FromJournal()),
+    )
     outputs.append(cli("report").output)  # as on a plug-in's store without bulk reads
 
     assert "Reading about" not in outputs[2]

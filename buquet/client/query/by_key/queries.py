@@ -10,10 +10,11 @@ from functools import partial
 from itertools import chain, islice
 from typing import cast
 
-from attrs import evolve, frozen
+from attrs import frozen
 
 from buquet.client.query import counting
 from buquet.client.query.budget import BudgetExhausted, MeteredStore
+from buquet.client.query.by_key.sources import FromJournal, FromWalk
 from buquet.client.query.candidates import (
     CandidateBatch,
     JournalProgress,
@@ -24,7 +25,7 @@ from buquet.client.query.candidates import (
     walk_selected_ended,
 )
 from buquet.client.query.counting import TaskCounter
-from buquet.client.query.listed import FEW_READS, ListedCandidates
+from buquet.client.query.listed import FEW_READS, candidate_groups
 from buquet.client.query.listing import MAX_SORTED_BATCHES, EndedIndex, Search, read_batch
 from buquet.client.query.read_ahead import ReadAhead, read_each, reading_threads
 from buquet.client.query.selection import Selection
@@ -43,6 +44,7 @@ class KeyQueries:
     """Finds and counts tasks by listing keys and reading objects."""
 
     _ledger: Ledger
+    _source: FromJournal | FromWalk
     counts_completed_tasks = False
 
     def metered_ledger(self, meter: MeteredStore) -> Ledger:
@@ -70,16 +72,16 @@ class KeyQueries:
         A task is held back until no unread batch can have a newer one.
         """
         lister = KeyLister(search.ledger.store, wanted, search.meter, self)
-        records_ahead = evolve(search.ahead, advance=lambda _: None)  # records aren't batches
+        by_last_change = self._source.candidates(self._ledger, lister, search.ahead)
         held = SortBuffer(MAX_SORTED_BATCHES)
         precision = timedelta(seconds=1)
         with suppress(BudgetExhausted):
-            for candidates in search.rounds(ListedCandidates(self._ledger, lister, records_ahead)):
+            for candidates in search.rounds(candidate_groups(self._ledger, lister, by_last_change)):
                 yield from held.release(after=candidates[0].modified - precision)
                 batches = search.ahead.read(partial(_read, search.ledger), candidates)
                 for candidate, batch in zip(candidates, batches, strict=True):
                     if batch:
-                        is_counted = not self._ledger.journal or candidate.looks_copied(batch)
+                        is_counted = self._source.is_counted(candidate, batch)
                         held.add(search.matching(batch.tasks, wanted), is_counted=is_counted)
                     yield from held.release(after=candidate.modified - precision)
         yield from held.release(after=None)
@@ -92,7 +94,7 @@ class KeyQueries:
         store = self._ledger.store
         final = {each for each in wanted.statuses if each.is_final}
         unfinished = objects = listed = 0
-        if len(final) < len(wanted.statuses):
+        if wanted.has_unfinished_status:
             listed = unfinished = sum(1 for _ in candidates_of(walk(store, keys.READY), wanted))
         if final.issubset(INDEXED_STATUSES):
             objects = sum(1 for status in final for _ in walk_selected_ended(store, status, wanted))
@@ -101,8 +103,7 @@ class KeyQueries:
             page = store.list(keys.BATCHES)  # a random sample
             pages = estimate_pages(page)
             objects = round(pages * sum(1 for _ in candidates_of(page, wanted)))
-            # The journal has at most a record for each batch.
-            listed += objects if self._ledger.journal and wanted.since else round(pages * len(page))
+            listed += self._source.estimate_keys(wanted, objects, round(pages * len(page)))
         # A batch that exists only in its first entry takes two reads.
         return unfinished + objects, {"get": 2 * unfinished + objects, "list": listed // PAGE + 1}
 

@@ -30,7 +30,7 @@ from buquet.client.query.in_bulk.reads import (
     read_ended_tasks,
     with_inputs,
 )
-from buquet.client.query.listed import ListedCandidates
+from buquet.client.query.listed import JournalCandidates, candidate_groups
 from buquet.client.query.listing import EndedIndex, Search
 from buquet.client.query.selection import Selection
 from buquet.client.query.sort_buffer import MAX_SORTED_COPIES, SortBuffer
@@ -87,8 +87,8 @@ class BulkQueries:
     def find_tasks(self, search: Search, wanted: Selection) -> Iterator[Task]:
         """Read the batches that the index, the journal and then a search lead to."""
         lister = KeyLister(self._ledger.store, wanted, search.meter, self)
-        groups = ListedCandidates(self._ledger, lister, BulkReadAhead(threads=1))
-        return self._read(search, groups, wanted)
+        by_last_change = JournalCandidates(self._ledger, lister, BulkReadAhead(threads=1))
+        return self._read(search, candidate_groups(self._ledger, lister, by_last_change), wanted)
 
     def _read(
         self, search: Search, groups: Iterable[Iterable[CandidateBatch]], wanted: Selection
