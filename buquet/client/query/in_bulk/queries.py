@@ -224,7 +224,7 @@ class BulkQueries:
 
 
 def _is_search_cheaper(lister: KeyLister, reads: int) -> bool:
-    """Return whether a list that has read this many batches should search for the rest.
+    """Return whether a list that needs this many reads should search for the rest.
 
     A search examines the whole history, which would slow down a list of a few recent tasks.
     """
@@ -255,7 +255,7 @@ def _ended_candidates(
         if _is_search_cheaper(lister, count):
             # The keys of one minute are in no order, so leave this whole minute to the search.
             yield [each for each in unread if each.modified > minute_end]
-            yield lister.objects
+            yield lister.objects  # which `BulkQueries.walk` has the server search
             return
         unread.append(CandidateBatch(key.batch_id, minute_end))
         if len(unread) == PAGE:

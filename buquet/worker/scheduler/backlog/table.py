@@ -266,7 +266,7 @@ class Table:
         return sum(row.candidate.tasks for key, row in rows.items() if key in self._queue)
 
     def burst_status(self, now: float, waits_until: float) -> BurstStatus:
-        """Return which tasks are due, in memory or among those that did not fit into it.
+        """Return whether a burst must go on, and which due tasks it leaves for later.
 
         A burst waits for a rate limit only if it allows another task by `waits_until`.
         """

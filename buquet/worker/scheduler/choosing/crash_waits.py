@@ -91,7 +91,7 @@ class CrashWaits:
         return self._seconds_for_recovered_task(task)
 
     def _seconds_for_recovered_task(self, task: Task) -> float:
-        """Return how long a burst holds back a task that has been through only one crash."""
+        """Return how long a burst holds back a task with only one crash, or its batch."""
         # Until `index_listed` has decided, a recovered task's whole batch waits with it.
         is_held = self._holds_recovered_tasks and (task.lost_count or not self._has_listed_index)
         # A task with a near deadline goes first, since it wouldn't outlast another crash.

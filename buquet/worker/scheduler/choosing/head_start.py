@@ -1,4 +1,7 @@
-"""The first seconds of a worker's run, in which other tasks start before the suspects."""
+"""The first seconds of a worker's run, in which other tasks start before the suspects.
+
+A suspect is a task that has been through at least two crashes.
+"""
 
 from __future__ import annotations
 

@@ -264,7 +264,7 @@ class Scans:
         return entry
 
     def _parse(self, listed: Listed, now: float) -> Entry | None:
-        """Parse a listed key. Return None if it is invalid, or can wait for a later scan."""
+        """Parse a listed key. Return None if it is invalid, or left to a catch-up or later scan."""
         entry = keys.parse_entry(listed.key)
         if entry is None or (entry.expires and self._overdue.contains(entry)):
             return None
@@ -285,7 +285,7 @@ class Scans:
         return self._is_remote and not self._roster.owns(entry)
 
     def _has_room_for_delayed(self, entry: Entry, now: float) -> bool:
-        """Return whether an entry falls due before the next poll, and the table is small."""
+        """Return whether an entry falls due within `poll_max`, and the table is small."""
         return entry.due <= now + self._poll_max and len(self._table.rows) <= 2 * PAGE
 
     def _advance_to_next_page(self, scan: _Scan, page: Sequence[Listed]) -> None:
