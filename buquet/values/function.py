@@ -10,6 +10,7 @@ from functools import partial
 from types import SimpleNamespace
 from typing import Any, get_args, get_origin, get_type_hints
 
+from buquet.core import payload
 from buquet.core.defaults import (
     HAD_PYDANTIC_TYPES_BIT,
     DictWithFieldFlags,
@@ -21,6 +22,7 @@ from buquet.values import hints, round_trip
 from buquet.values.decode import decode_as_sent
 from buquet.values.encode import encode
 from buquet.values.hints import Misfit, UnknownMember, error_to_report
+from buquet.values.scalars import TYPES_WITHOUT_ANNOTATION
 
 # Keys that stand beside the names of parameters, for the result and for `**kwargs`.
 _RETURN_HINT_KEY = "->"
@@ -100,6 +102,11 @@ class Annotations:
     def may_resolve_forward_refs(self) -> bool:
         """Whether an unresolved annotation may resolve now, since its module has gained names."""
         return bool(self._unresolved) and len(self._globals) != self._globals_count
+
+    def must_record_types(self, arguments: Mapping[str, Any]) -> bool:
+        """Return whether a parameter without an annotation gets a value such as a UUID."""
+        values = [value for name, value in arguments.items() if self._is_unannotated(name)]
+        return payload.contains(values, TYPES_WITHOUT_ANNOTATION)
 
     def stored(
         self, arguments: Mapping[str, Any], path: str, schema: Any, losses: list[str]

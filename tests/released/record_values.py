@@ -184,5 +184,7 @@ def make_dataclass(class_name, /, **fields):
 if __name__ == "__main__":
     calls = [calls_of_a_submit(each) for each in (make_dataclass, pydantic.create_model)]
     payload.MAX_PAYLOAD_BYTES = LARGEST
-    values = [outcomes(*random_value(Random(seed), seed % 3)) for seed in range(CASES)]
-    json.dump({"calls": calls, "values": values}, sys.stdout)
+    cases = [random_value(Random(seed), seed % 3) for seed in range(CASES)]
+    values = [outcomes(*case) for case in cases]
+    is_annotated = [hint is not Any for hint, _ in cases]
+    json.dump({"calls": calls, "values": values, "is_annotated": is_annotated}, sys.stdout)
