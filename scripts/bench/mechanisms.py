@@ -134,7 +134,7 @@ MECHANISMS = (
     Mechanism(
         "shares of delayed tasks",
         workloads.delayed_tasks,
-        {"scheduler.finding.scans.Scans._parse": with_altered("_is_remote", False)},
+        {"scheduler.finding.scans.Scans._is_for_peer": with_altered("_is_remote", False)},
     ),
     Mechanism(
         "avoiding contended batches",

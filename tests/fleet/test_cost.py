@@ -131,7 +131,7 @@ PLANTED_FAULTS = [
     ),
     caught(
         "every worker wakes for a delayed task",
-        f"{SCANS}._parse",
+        f"{SCANS}._is_for_peer",
         with_altered("_is_remote", False),
         test_delayed_task_does_not_wake_every_worker,
     ),
