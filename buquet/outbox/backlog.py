@@ -89,7 +89,8 @@ class Backlog:
         """Log an error if rows wait in a tenant's outbox, and return whether there are any."""
         table = relay.table
         unread = ""
-        if table.database not in self._failing_databases:
+        # In the caller's transaction, a failed query would undo the caller's writes.
+        if table.database not in self._failing_databases and not table.is_in_transaction():
             with suppress(Exception):  # relaying reports a database that fails
                 unread = threads.start_query(table, partial(tenants.describe_unread_rows, table))()
         if unread:

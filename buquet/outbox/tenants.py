@@ -11,6 +11,13 @@ WHERE relname = '{TABLE_NAME}' AND relkind = 'r'
 AND has_schema_privilege(relnamespace, 'USAGE') AND has_table_privilege(pg_class.oid, 'SELECT')
 """  # noqa: S608 -- a constant
 
+_LOCKED_TABLES_QUERY = f"""
+SELECT quote_ident(nspname)
+FROM pg_locks JOIN pg_class ON pg_class.oid = relation
+JOIN pg_namespace ON pg_namespace.oid = relnamespace
+WHERE relname = '{TABLE_NAME}' AND mode = 'AccessExclusiveLock'
+"""  # noqa: S608 -- a constant
+
 
 def belongs_to_tenant(table: Table) -> bool:
     """Return whether this thread's queries seem to reach a tenant's table, not the shared one."""
@@ -26,9 +33,12 @@ def describe_unread_rows(table: Table) -> str:
     """Return a message if the outbox of another PostgreSQL schema has overdue rows, or else ""."""
     created_before = table.now() - ROW_OVERDUE_AFTER
     is_waiting = f"error = '' AND created_at < '{created_before:%Y-%m-%d %H:%M:%S}'"
-    for schema, is_own in _schemas_with_outbox(table).items():
+    others = [schema for schema, is_own in _schemas_with_outbox(table).items() if not is_own]
+    # Reading a table would wait for the whole of a migration that has locked it.
+    locked = {row[0] for row in table.query_postgresql(_LOCKED_TABLES_QUERY)} if others else set()
+    for schema in others:
         query = f"SELECT 1 FROM {schema}.{TABLE_NAME} WHERE {is_waiting} LIMIT 1"  # noqa: S608 -- quoted
-        if not is_own and table.query_postgresql(query):
+        if schema not in locked and table.query_postgresql(query):
             return (
                 f"Tasks are waiting in {schema}.{TABLE_NAME} of database {table.database!r}, but "
                 f"this process doesn't read that table. {table.tenant_advice}"

@@ -9,7 +9,7 @@ import re
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from datetime import datetime
-from typing import Any
+from typing import Any, TypeVar
 
 import sqlalchemy as sa
 from sqlalchemy.engine import Connection, Engine
@@ -20,6 +20,8 @@ from buquet.client import hints
 from buquet.clock import EPOCH, SystemClock
 from buquet.errors import ConfigurationError
 from buquet.outbox.table import TABLE_NAME, Condition, Table
+
+T = TypeVar("T")
 
 ContextFactory = Callable[[], AbstractContextManager[object]]
 
@@ -70,7 +72,7 @@ def declare_table(metadata: sa.MetaData) -> sa.Table:
 class SqlAlchemyTable(Table):
     """The outbox table of an engine, or of the connection that a session is bound to.
 
-    Each query runs inside `context()`, for the sake of the engine's listeners.
+    Queries run inside `context()` if the engine's listeners fail without it.
     """
 
     sql_shell = "your database's shell"
@@ -86,6 +88,7 @@ class SqlAlchemyTable(Table):
         self, table: sa.Table, bind: Engine | Connection, context: ContextFactory = nullcontext
     ) -> None:
         self._context = context
+        self._needs_context = False
         self._table = table
         self._bind = bind
         self.database = bind.engine.url.database or bind.engine.name
@@ -110,19 +113,17 @@ class SqlAlchemyTable(Table):
 
     def select(self, condition: Condition, *columns: str, limit: int | None = None) -> list[Any]:
         query = sa.select(*map(self._readable_column, columns)).where(condition)
-        with self._connected() as connection:
-            return list(connection.execute(query.order_by(self._table.c.id).limit(limit)))
+        query = query.order_by(self._table.c.id).limit(limit)
+        return self._run(lambda connection: list(connection.execute(query)))
 
     def count_by_backend(self, condition: Condition) -> dict[str, int]:
         backend = self._table.c.backend
         query = sa.select(backend, sa.func.count()).where(condition).group_by(backend)
-        with self._connected() as connection:
-            return {row[0]: row[1] for row in connection.execute(query)}
+        return self._run(lambda connection: {row[0]: row[1] for row in connection.execute(query)})
 
     def still_has(self, row_id: int) -> bool:
         query = sa.select(self._table.c.id).where(self.where(id=row_id)).with_for_update()
-        with self._connected() as connection:
-            return connection.execute(query).first() is not None
+        return self._run(lambda connection: connection.execute(query).first() is not None)
 
     def update(self, condition: Condition, **values: Any) -> bool:
         return self._change(self._table.update().where(condition).values(values))
@@ -133,8 +134,7 @@ class SqlAlchemyTable(Table):
     def query_postgresql(self, sql: str) -> list[Any]:
         if self._bind.dialect.name != "postgresql":
             return []
-        with self._connected() as connection:
-            return list(connection.exec_driver_sql(sql))
+        return self._run(lambda connection: list(connection.exec_driver_sql(sql)))
 
     def is_translated(self) -> bool:
         return self.schema not in (self._table.schema, self._bind.dialect.default_schema_name)
@@ -155,13 +155,24 @@ class SqlAlchemyTable(Table):
         return sa.cast(column, _LenientTime()).label(name) if is_time else column
 
     def _change(self, statement: Any) -> bool:
-        with self._connected() as connection:
-            return bool(connection.execute(statement).rowcount)
+        return self._run(lambda connection: bool(connection.execute(statement).rowcount))
+
+    def _run(self, query: Callable[[Connection], T]) -> T:
+        # Leaving the context calls the app's teardown functions, which might close the session
+        # of a running task. So only an app whose listeners need the context gets it.
+        if not self._needs_context:
+            try:
+                with self._connected() as connection:
+                    return query(connection)
+            except RuntimeError:  # Flask's "Working outside of application context"
+                self._needs_context = True
+        with self._context(), self._connected() as connection:
+            return query(connection)
 
     @contextmanager
     def _connected(self) -> Iterator[Connection]:
         """Yield a connection for one statement. Holding it for longer could exhaust the pool."""
-        with self._context(), self._explaining_missing_table(), ExitStack() as stack:
+        with self._explaining_missing_table(), ExitStack() as stack:
             connection = self._bind
             if isinstance(connection, Engine):
                 connection = _without_strict_isolation(stack.enter_context(connection.connect()))

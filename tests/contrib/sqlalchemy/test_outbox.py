@@ -515,6 +515,23 @@ def test_rows_are_forwarded_if_an_engine_listener_reads_current_app(site, way):
 
 
 @ON_SQLITE
+def test_polls_do_not_call_teardown_functions_beside_tasks(site):
+    site.leave_rows(1, delay=60)
+    callers = []
+    site.app.teardown_appcontext(lambda _: callers.append(threading.current_thread().name))
+    worker = site.worker()
+
+    worker.start()
+    try:
+        wait_until(lambda: not site.rows())
+    finally:
+        worker.stop(wait=True)
+
+    assert callers  # the worker has looked for its databases
+    assert "buquet-outbox" not in callers
+
+
+@ON_SQLITE
 def test_an_engine_listener_that_fails_is_reported(site, caplog):
     site.leave_rows(1)
 
@@ -683,6 +700,30 @@ def test_rows_that_a_crash_left_in_a_tenants_outbox_are_reported(
     assert "acme.buquet_outbox" in error
     assert SHARED_SCHEMA in error
     assert error in command(site.app, "doctor")
+
+
+@ON_POSTGRES
+def test_a_migration_of_a_tenants_outbox_holds_up_no_sweep(tenant_site, database):
+    site = tenant_site
+    with sa.create_engine(database, poolclass=sa.pool.NullPool).connect() as migration:
+        migration.begin()
+        migration.exec_driver_sql("ALTER TABLE acme.buquet_outbox ADD COLUMN extra int")
+        command(site.app, "sweep")
+        waiting = migration.exec_driver_sql("SELECT * FROM pg_locks WHERE NOT granted").all()
+
+    assert waiting == []
+
+
+@ON_POSTGRES
+def test_an_unreadable_tenants_outbox_does_not_undo_the_callers_transaction(tenant_site):
+    site = tenant_site
+    site.execute(sa.text("ALTER TABLE acme.buquet_outbox DROP COLUMN error"))
+
+    with site.engine.begin() as connection:
+        connection.execute(site.Member.__table__.insert().values(id=1))
+        site.outbox.forward(connection, site.queue)
+
+    assert site.session.get(site.Member, 1)
 
 
 @ON_SQLITE
