@@ -9,8 +9,8 @@ from tests.fleet.fleet import new_fleet
 from tests.support.planted_faults import caught
 
 BOOT_SECONDS = 10
-TTL = 40
-"""Shorter than a lease, and than the wait for a new worker's first sweep."""
+TTL = 120
+"""Longer than a lease, but shorter than the wait for a sweep to check a blocked batch."""
 
 
 @pytest.fixture
@@ -39,11 +39,23 @@ def restart(fleet, **options):
 
 @pytest.mark.parametrize("burst", [False, True])
 def test_new_worker_runs_a_dependent_that_is_blocked_again(fleet, burst):
-    dependent = finish_dependency_and_cut_power(fleet, ttl=TTL)
+    dependent = finish_dependency_and_cut_power(fleet)
     assert fleet.queue.get(dependent).is_waiting
 
     restart(fleet, burst=burst)
     fleet.run(10)
+
+    assert fleet.queue.get(dependent).status is TaskStatus.COMPLETED
+
+
+def test_dependent_meets_its_deadline_if_the_disk_moves_to_a_running_machine(fleet):
+    fleet.run(3600)
+    booted_at = fleet.bucket.booted_at
+    dependent = finish_dependency_and_cut_power(fleet, ttl=TTL)
+    fleet.bucket.booted_at = booted_at
+
+    restart(fleet)
+    fleet.run(TTL)
 
     assert fleet.queue.get(dependent).status is TaskStatus.COMPLETED
 
@@ -82,7 +94,7 @@ def _without_uptime(note_page, checks, page, **options):
 
 def _with_every_unblocking_undone(is_durable, commit):
     events = {revision.event for _, revision in commit.revisions}
-    return events != {"unblocked"} and is_durable(commit)
+    return not (events and events <= {"claimed", "unblocked"}) and is_durable(commit)
 
 
 @pytest.mark.parametrize(
@@ -99,6 +111,12 @@ def _with_every_unblocking_undone(is_durable, commit):
             "core.commit.Commit.is_durable",
             _with_every_unblocking_undone,
             test_delayed_dependent_starts_on_time,
+        ),
+        caught(
+            "unblocking a task with a deadline doesn't wait for the disk",
+            "core.commit.Commit.is_durable",
+            _with_every_unblocking_undone,
+            test_dependent_meets_its_deadline_if_the_disk_moves_to_a_running_machine,
         ),
     ],
 )
