@@ -83,6 +83,18 @@ class Cron(Supervisor):
         self._process.die()
 
 
+class MemoryLimitedSupervisor(Supervisor):
+    """Replaces a worker that has reached its memory limit, but not one that has crashed."""
+
+    def _run(self, worker):
+        worker.settings = evolve(worker.settings, max_memory=10**15)
+        worker.run()
+        self._fleet.engine.at(self._fleet.engine.time + 1, self._start)
+
+    def kill(self):
+        self._process.die()
+
+
 def submit_suspect(fleet, seconds, crashes=2, **options):
     """Submit a task that counts as crashed, although its last change wasn't a recovery."""
     task_id = fleet.submit(seconds, **options)
@@ -299,11 +311,10 @@ def test_burst_runs_a_crashed_task_that_is_its_only_task_without_delay(fleet, cr
 
 @pytest.mark.parametrize(
     "settings",
-    [{"max_tasks": 3}, {"max_memory": 2}, {"max_time": timedelta(seconds=4)}, {}],
+    [{"max_tasks": 3}, {"max_time": timedelta(seconds=4)}, {}],
     ids=str,
 )
-def test_suspect_runs_during_a_long_backlog_even_in_a_short_run(fleet, settings, monkeypatch):
-    monkeypatch.setattr("buquet.worker.memory.resident_bytes", lambda: fleet.ended)
+def test_suspect_runs_during_a_long_backlog_even_in_a_short_run(fleet, settings):
     suspect_id = submit_suspect(fleet, 0)
     fleet.submit_batch([1] * 100, ttl=86400)
     process, worker = fleet.add_worker(threads=1)
@@ -312,6 +323,29 @@ def test_suspect_runs_during_a_long_backlog_even_in_a_short_run(fleet, settings,
     fleet.engine.start(process, "main", worker.run)
     fleet.run(70)
 
+    assert statuses(fleet, [suspect_id]) == {TaskStatus.COMPLETED}
+
+
+def test_worker_with_a_memory_limit_runs_other_tasks_before_a_culprit(fleet):
+    submit_suspect(fleet, 0, task_type="culprit")
+    other_ids = [fleet.submit(0.1, ttl=50) for _ in range(5)]
+
+    MemoryLimitedSupervisor(fleet, threads=1)
+    fleet.run(10)
+
+    assert statuses(fleet, other_ids) == {TaskStatus.COMPLETED}
+
+
+def test_suspect_runs_although_each_worker_reaches_its_memory_limit_early(fleet):
+    suspect_id = submit_suspect(fleet, 0)
+    backlog_ids = fleet.submit_batch([2] * 100) + fleet.submit_batch([2] * 100)
+
+    with mock.patch("buquet.worker.memory.MemoryLimit.describe_excess", return_value="too much"):
+        MemoryLimitedSupervisor(fleet, threads=1)
+        fleet.run(330)
+
+    assert len(fleet.workers) > 50
+    assert TaskStatus.PENDING in statuses(fleet, backlog_ids)
     assert statuses(fleet, [suspect_id]) == {TaskStatus.COMPLETED}
 
 
@@ -443,6 +477,12 @@ def test_burst_runs_recovered_tasks_before_a_backlog_without_deadlines(fleet, co
             f"{HEAD_START}.HEAD_START_SECONDS",
             0,
             test_bursts_run_other_tasks_between_crashes,
+        ),
+        caught(
+            "a suspect waits for the head start of one short run after another",
+            f"{HEAD_START}.MAX_WAIT_ACROSS_RUNS_SECONDS",
+            3600,
+            test_suspect_runs_although_each_worker_reaches_its_memory_limit_early,
         ),
         caught(
             "a burst gives no head start after one crash",

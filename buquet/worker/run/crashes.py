@@ -31,12 +31,13 @@ def recover_from_crashes(context: ClaimContext, stop: Event, settings: Settings)
         if delay := _retry_delay(context, filterfalse(is_suspect, tasks)):
             stop.wait(delay)
         # If every run reached its limit within its head start, no suspect would ever start.
-        if (settings.max_tasks or settings.max_memory) and not tasks_by_dead_worker:
+        if settings.max_tasks and not tasks_by_dead_worker:
             return
         delay = _retry_delay(context, tasks)
         with dispatcher.scheduling() as scheduler:
             waits = scheduler.crash_waits
-            waits.head_start.begin(dispatcher.seconds_left())
+            may_end_early = bool(settings.max_memory) and not tasks_by_dead_worker
+            waits.head_start.begin(dispatcher.seconds_left(), may_end_early=may_end_early)
             if context.is_burst:
                 waits.hold_recovered_tasks()
             waits.expect_retries(delay)

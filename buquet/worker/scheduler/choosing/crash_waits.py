@@ -96,7 +96,7 @@ class CrashWaits:
         is_held = self._holds_recovered_tasks and (task.lost_count or not self._has_listed_index)
         # A task with a near deadline goes first, since it wouldn't outlast another crash.
         if is_held and self._can_spare(task, MAX_HEAD_START_SECONDS):
-            return self.head_start.seconds_to_wait()
+            return self.head_start.seconds_to_wait(task)
         return 0
 
     def _seconds_for_others(self, suspect: Task) -> float:
@@ -108,7 +108,7 @@ class CrashWaits:
         # A shutdown has interrupted it. With `max_time`, it may need all of this run to finish.
         if suspect.history[-1].event == "released":
             return 0
-        return self.head_start.seconds_to_wait()
+        return self.head_start.seconds_to_wait(suspect)
 
     def _needs_room(self, task: Task) -> bool:
         """Return whether this is a suspect's last attempt, which waits for running tasks."""

@@ -18,6 +18,10 @@ from buquet.worker.scheduler.load import Load
 MAX_HEAD_START_SECONDS = 60.0
 """Without a bound, an innocent suspect would wait for all of a long backlog with deadlines."""
 
+MAX_WAIT_ACROSS_RUNS_SECONDS = 300.0
+"""Without this bound, no suspect would start while each run reaches `max_memory` in its head start.
+It leaves time for a burst from cron, or a new container, to find a recovered suspect."""
+
 
 @define(eq=False)
 class HeadStart:
@@ -26,7 +30,8 @@ class HeadStart:
     _load: Load
     _rules: Rules
     _begun_at: float = field(default=-math.inf, init=False)
-    """This is in epoch seconds, to compare it with due times. The other times are monotonic."""
+    _holds_tasks_due_since: float = field(default=-math.inf, init=False)
+    """These two are in epoch seconds, like due times. The other times are monotonic."""
     _ends_at: float = field(default=-math.inf, init=False)
     _latest_end_at: float = field(default=-math.inf, init=False)
 
@@ -35,14 +40,18 @@ class HeadStart:
         """Whether the head start has ended, or never began."""
         return self._rules.monotonic >= self._ends_at
 
-    def seconds_to_wait(self) -> float:
+    def seconds_to_wait(self, task: Task) -> float:
         """Return in how many seconds a waiting task is checked again, or 0 if it may start."""
+        if task.available_at.timestamp() < self._holds_tasks_due_since:
+            return 0
         return seconds_until(self._ends_at, self._rules.monotonic)
 
-    def begin(self, seconds_left: float) -> None:
-        """Begin the head start of a run that has `seconds_left` until its `max_time`."""
+    def begin(self, seconds_left: float, *, may_end_early: bool) -> None:
+        """Begin the head start of a run that ends after `seconds_left`, or perhaps earlier."""
         now = self._rules.monotonic
         self._begun_at = self._load.now
+        if may_end_early:
+            self._holds_tasks_due_since = self._begun_at - MAX_WAIT_ACROSS_RUNS_SECONDS
         # If short runs spent all their time on the head start, no suspect would ever start.
         self._latest_end_at = now + min(MAX_HEAD_START_SECONDS, seconds_left / 2)
         self._ends_at = min(now + HEAD_START_SECONDS, self._latest_end_at)
