@@ -216,6 +216,7 @@ class Report:
     statuses: Counter[str]
     reruns: int
     lost: tuple[str, ...]
+    """The tasks that had not ended when the wait for them was over."""
     twice: tuple[str, ...]
     exit_codes: Counter[int]
     forced_exits: int
@@ -304,11 +305,11 @@ def report(queue: Queue, task_ids: Sequence[str], herd: Herd) -> Report:
         acts=herd.acts,
         statuses=Counter(str(task.status) for task in tasks),
         reruns=events["recovered"],
-        lost=tuple(each for each, task in found.items() if not has_ended(task)),
+        lost=tuple(each for each in found if not has_ended(before[each])),
         twice=tuple(
             each
             for each, task in found.items()
-            if has_ended(task) and (count_ends(task) != 1 or before[each] != task)
+            if has_ended(before[each]) and (count_ends(task) != 1 or before[each] != task)
         ),
         exit_codes=herd.exit_codes,
         forced_exits=herd.count_forced_exits(),

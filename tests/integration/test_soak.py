@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
-from scripts.soak import Settings, soak
+from buquet import connect
+from scripts.soak import Settings, report, soak
 from tests.support.marks import heavy
 from tests.support.postgres import pgbouncer, postgres_server
 from tests.support.s3_servers import S3Server
@@ -45,3 +47,13 @@ def test_no_task_is_lost_or_ends_twice_whatever_is_done_to_the_workers(
     assert (found.lost, found.twice) == ((), ())
     assert found.acts.keys() == {"kills", "stops", "holds"}
     assert found.is_good
+
+
+def test_a_task_that_ends_only_after_the_wait_counts_as_lost_and_not_as_ended_twice():
+    with connect("memory:") as queue:
+        task = queue.submit("work")
+        herd = Mock(end=lambda: queue.cancel(task.id))
+
+        found = report(queue, [task.id], herd)
+
+    assert (found.lost, found.twice) == ((task.id,), ())
