@@ -100,21 +100,33 @@ def test_site_benchmark_refuses_to_fall_back_on_the_installed_package(tmp_path: 
         site.buquet_in(tmp_path, "release").run(20)
 
 
-@pytest.mark.heavy
-def test_site_benchmark_fails_if_the_backlog_runs_out(tmp_path: Path) -> None:
-    program = "from run_site import *; BusySite(Buquet, 'store', 8, backlog=1).run(0.1)"
-    environment = os.environ | {"PYTHONPATH": os.pathsep.join([str(ROOT), str(PROGRAMS)])}
-
-    ran = subprocess.run(
-        [sys.executable, "-c", program],
-        cwd=tmp_path,
-        env=environment,
+def run_with_site(code: str, folder: Path) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(
+        [sys.executable, "-c", f"import run_site; from run_site import *; {code}"],
+        cwd=folder,
+        env=os.environ | {"PYTHONPATH": os.pathsep.join([str(ROOT), str(PROGRAMS)])},
         capture_output=True,
         text=True,
         check=False,
     )
 
+
+@pytest.mark.heavy
+def test_site_benchmark_fails_if_the_backlog_runs_out(tmp_path: Path) -> None:
+    ran = run_with_site("BusySite(Buquet, 'store', 8, backlog=1).run(0.1)", tmp_path)
+
     assert "ran out too early" in ran.stderr
+
+
+@pytest.mark.heavy
+def test_site_benchmark_waits_for_slow_workers_to_be_busy(tmp_path: Path) -> None:
+    code = """run_site.BUSY_TASK_SECONDS = 0.5
+site = BusySite(Buquet, 'store', 4, backlog=150).run(0.01)
+assert count_until(site.ended, min(site.sent))"""
+
+    ran = run_with_site(code, tmp_path)
+
+    assert ran.returncode == 0, ran.stderr
 
 
 @pytest.mark.heavy

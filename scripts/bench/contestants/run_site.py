@@ -163,11 +163,7 @@ class Site:
     def run(self, gap: float, *, waits: bool = False) -> Self:
         """Run all tasks. Each web process submits every `gap` seconds on average."""
         with self._running(gap, waits=waits):
-            deadline = perf_counter() + PATIENCE_SECONDS
-            while not all(self.ended):
-                if perf_counter() > deadline:
-                    raise RuntimeError("Not all tasks were done.")
-                pause(0.05)
+            wait_until(lambda: all(self.ended), "Not all tasks were done.")
         return self
 
     def since_sent(self, times: Any) -> list[float]:
@@ -187,6 +183,7 @@ class Site:
             processes(self._work, self.workers),
             processes(lambda index: self._serve(index, gap, waits=waits), WEB_PROCESSES) as web,
         ):
+            wait_until(self._is_ready, "The workers finished no task of the backlog.")
             self.begin.wait(PATIENCE_SECONDS)
             join(web)
             yield
@@ -195,6 +192,9 @@ class Site:
 
     def _prepare(self) -> None:
         self._connect()
+
+    def _is_ready(self) -> bool:
+        return True
 
     def _connect(self) -> tuple[Buquet | Huey, Callable[..., Any]]:
         def echo(number: int, text: str) -> dict[str, Any]:
@@ -279,14 +279,16 @@ class BusySite(Site):
             # Even without a backlog, each web process's latest task could be waiting.
             if waiting <= WEB_PROCESSES:
                 raise RuntimeError(f"The backlog of {self.backlog} tasks ran out too early.")
-        if not any(self.ended):
-            raise RuntimeError("The workers finished no task of the backlog.")
         return self
 
     def _prepare(self) -> None:
         _, submit = self._connect()
         for number in range(self.tasks, self.tasks + self.backlog):
             submit(number, TEXT)
+
+    def _is_ready(self) -> bool:
+        # On a slow machine, a short run's submits could otherwise end before the workers are busy.
+        return any(self.ended)
 
     def _handle(self, number: int) -> None:
         super()._handle(number)
@@ -304,6 +306,15 @@ def count_until(times: Any, moment: float) -> int:
 def percentile(ordered: list[float], percent: int) -> float:
     """Return the smallest of the sorted values that this percentage of them doesn't exceed."""
     return ordered[ceil(len(ordered) * percent / 100) - 1]
+
+
+def wait_until(condition: Callable[[], bool], failure: str) -> None:
+    """Wait for a condition, and raise `RuntimeError` with this message if it takes too long."""
+    deadline = perf_counter() + PATIENCE_SECONDS
+    while not condition():
+        if perf_counter() > deadline:
+            raise RuntimeError(failure)
+        pause(0.05)
 
 
 def join(started: list[Any]) -> None:
