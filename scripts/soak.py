@@ -257,7 +257,6 @@ def soak(settings: Settings, environment: dict[str, str], log: Path) -> Report:
     try:
         with connect(environment["BUQUET_URL"]) as queue:
             producers = disturb(settings, herd, queue)
-            herd.calm()
             acknowledged = [task_id for each in producers for task_id in each.acknowledged]
             unclear = [task_id for each in producers for task_id in each.unclear]
             wanted = acknowledged + [each for each in unclear if find(queue, each)]
@@ -280,6 +279,7 @@ def disturb(settings: Settings, herd: Herd, queue: Queue) -> list[Producer]:
         thread.start()
     while not stop.wait(herd.chance.uniform(0.2, 0.8)):
         herd.disturb()
+    herd.calm()  # first, because a producer may be waiting for a suspended worker's lock
     for thread in (*threads, timer):
         thread.join()
     return producers

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import os
+import random
+import threading
 from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 
 from buquet import connect
-from scripts.soak import Settings, report, soak
+from scripts.soak import Settings, disturb, report, soak
 from tests.support.marks import heavy
 from tests.support.postgres import pgbouncer, postgres_server
 from tests.support.s3_servers import S3Server
@@ -57,3 +59,22 @@ def test_a_task_that_ends_only_after_the_wait_counts_as_lost_and_not_as_ended_tw
         found = report(queue, [task.id], herd)
 
     assert (found.lost, found.twice) == ((task.id,), ())
+
+
+def test_suspended_workers_are_resumed_before_the_soak_waits_for_its_producers():
+    resumed, blocked = threading.Event(), threading.Event()
+    was_resumed = []
+
+    def submit_behind_a_suspended_workers_lock(*_, **__):
+        blocked.set()
+        was_resumed.append(resumed.wait(30))
+        return []
+
+    queue = Mock(submit_many=submit_behind_a_suspended_workers_lock)
+    herd = Mock(chance=random.Random(0), calm=resumed.set)
+
+    while not blocked.is_set():  # a busy machine may not start the producer in time
+        resumed.clear()
+        disturb(Settings(seconds=0.5, producers=1), herd, queue)
+
+    assert all(was_resumed)
