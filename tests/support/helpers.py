@@ -8,7 +8,7 @@ import random
 import re
 import sys
 import threading
-from collections.abc import Callable, Collection, Hashable, Iterator
+from collections.abc import Callable, Hashable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from inspect import CO_GENERATOR
@@ -266,15 +266,3 @@ def at_work(worker: Worker) -> Iterator[None]:
         finally:
             worker.stop(at_once=True)
             run.result(30)
-
-
-def in_parallel(act: Callable[[Any], Any], items: Collection[Any]) -> list[Any]:
-    """Call `act` with each item in a thread of its own. All the calls begin together."""
-    barrier = threading.Barrier(len(items))
-
-    def wait_and_act(item: Any) -> Any:
-        barrier.wait(30)
-        return act(item)
-
-    with ThreadPoolExecutor(len(items)) as pool:
-        return list(pool.map(wait_and_act, items))

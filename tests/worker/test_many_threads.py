@@ -12,7 +12,8 @@ from contextlib import contextmanager
 import pytest
 
 from buquet import Limit, PermanentError, Queue, RetryPolicy, Worker
-from tests.support.helpers import in_parallel, wait_until
+from buquet.testing.conformance import at_once
+from tests.support.helpers import wait_until
 from tests.support.metrics import Meter, sample
 
 pytestmark = [
@@ -55,7 +56,7 @@ def submit_from_all_threads(submit):
     def submit_share(first):
         return [submit(number) for number in range(first, TASKS, SUBMITTING_THREADS)]
 
-    shares = in_parallel(submit_share, range(SUBMITTING_THREADS))
+    shares = at_once(submit_share, SUBMITTING_THREADS)
     return [result for share in shares for result in share]
 
 

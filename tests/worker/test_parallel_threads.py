@@ -11,8 +11,8 @@ from types import SimpleNamespace
 from buquet import Worker
 from buquet.events.hooks import HookCallers
 from buquet.handlers.hooks import TaskHooks
+from buquet.testing.conformance import at_once
 from buquet.worker.jobs import Claim, note_cancel_requests
-from tests.support.helpers import in_parallel
 
 THREADS = 4
 
@@ -76,7 +76,7 @@ def test_worker_counts_the_commits_of_all_its_threads(world):
         for _ in range(2500):
             run.registration._count(commits[-1])
 
-    in_parallel(count, range(THREADS))
+    at_once(count, THREADS)
 
     [ended] = run.heartbeat._ended_per_minute(worker.queue.now())
     assert run.registration.report().done["completed"] == ended.completed == THREADS * 2500
@@ -88,7 +88,7 @@ def test_simultaneous_cancel_requests_all_reach_their_claims(queue):
     commits = [SimpleNamespace(revisions=[(task, request)]) for task in tasks]
     claims = [Claim(task, claimed_at=0) for task in tasks * 10_000]
 
-    in_parallel(lambda commit: note_cancel_requests(claims, commit), commits)
+    at_once(lambda number: note_cancel_requests(claims, commits[number]), len(commits))
 
     assert all(claim.cancel_requested for claim in claims)
 
@@ -105,7 +105,7 @@ def test_parallel_drains_leave_a_concurrency_limit_unchanged(queue):
             with claims.room_for(task, None):
                 pass
 
-    in_parallel(take_and_give_back_room, range(THREADS))
+    at_once(take_and_give_back_room, THREADS)
 
     limit = worker._registry.usage.limit_of(worker._registry.handler_of(task))
     assert limit.room(0) == THREADS
