@@ -21,12 +21,11 @@ import pytest
 import yaml
 from moto.s3.models import S3Backend
 from moto.server import create_backend_app
-from werkzeug.serving import make_server
 
 from buquet import RetryPolicy, StoreUnavailable, connect
 from buquet.testing import FakeClock
 from tests.docs.reading import ROOT, blocks
-from tests.support.s3_servers import new_prefix
+from tests.support.s3_servers import new_prefix, serve_moto
 
 EXAMPLE = ROOT / "examples" / "lambda"
 RESOURCES = yaml.load((EXAMPLE / "template.yaml").read_text(), yaml.BaseLoader)["Resources"]
@@ -116,12 +115,9 @@ def cloud(moto, monkeypatch):
 
     with ExitStack() as stack:
         stack.callback(logging.getLogger("buquet").setLevel, logging.getLogger("buquet").level)
-        app = create_backend_app("stepfunctions")
-        http = stack.enter_context(make_server("127.0.0.1", 0, app))
-        threading.Thread(target=http.serve_forever, args=[0.01], daemon=True).start()
-        stack.callback(http.shutdown)
+        endpoint = stack.enter_context(serve_moto(create_backend_app("stepfunctions")))
         variables = {
-            "AWS_ENDPOINT_URL": f"http://127.0.0.1:{http.port}",
+            "AWS_ENDPOINT_URL": endpoint,
             "BUQUET_URL": moto.url(prefix),
         }
         stack.enter_context(patch.dict("os.environ", moto.env | variables))

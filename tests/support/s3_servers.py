@@ -109,7 +109,6 @@ def missing(program: str) -> str:
 def run_moto() -> Iterator[S3Server]:
     """Run moto in a thread. It checks no signatures, and keeps no connection open."""
     from moto.server import create_backend_app
-    from werkzeug.serving import make_server
     from werkzeug.wsgi import get_input_stream
 
     share_models()
@@ -122,14 +121,26 @@ def run_moto() -> Iterator[S3Server]:
             return list(moto(environ, respond))
 
     logging.getLogger("werkzeug").setLevel(logging.ERROR)
-    with make_server("127.0.0.1", 0, one_at_a_time, threaded=True) as http:
-        threading.Thread(target=http.serve_forever, name="moto", daemon=True).start()
-        try:
-            server = S3Server(f"http://127.0.0.1:{http.port}")
-            server.client().create_bucket(Bucket=server.bucket)
-            yield server
-        finally:
-            http.shutdown()
+    with serve_moto(one_at_a_time, threaded=True) as endpoint:
+        server = S3Server(endpoint)
+        server.client().create_bucket(Bucket=server.bucket)
+        yield server
+
+
+@contextmanager
+def serve_moto(app: Any, threaded: bool = False) -> Iterator[str]:
+    """Serve one of moto's WSGI applications in a thread, and yield its URL."""
+    from werkzeug.serving import make_server
+
+    http = make_server("127.0.0.1", 0, app, threaded=threaded)
+    thread = threading.Thread(target=http.serve_forever, args=[0.05], name="moto", daemon=True)
+    thread.start()
+    try:
+        yield f"http://127.0.0.1:{http.port}"
+    finally:
+        # The thread closes the socket. On free-threaded Python, closing it here too can fail.
+        http.shutdown()
+        thread.join()
 
 
 @contextmanager
