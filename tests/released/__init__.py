@@ -16,4 +16,5 @@ RELEASES = (
     "da5b95b1",  # 0.9.0, format 3 with the planned times of scheduled runs
     "c73faf53",  # 0.10.0, format 3, also in a PostgreSQL table
     "066261b7",  # 0.11.0, format 3, with rows in the SQLAlchemy outbox
+    "aedc7271",  # 0.12.0, format 3 with the types of unannotated values
 )

@@ -37,6 +37,7 @@ is_0_8_or_later = find_spec("buquet.store.plugins") is not None
 is_0_9_or_later = hasattr(Task, "scheduled_for")
 is_0_10_or_later = is_0_9_or_later and find_spec("buquet.contrib.postgres") is not None
 is_0_11_or_later = is_0_10_or_later and find_spec("buquet.outbox") is not None
+is_0_12_or_later = is_0_11_or_later and find_spec("buquet.core.typed_text") is not None
 
 
 def submit(name, task_type="mail", padding="", **options):
@@ -234,21 +235,25 @@ def leave_rows_in_the_outbox():
         for _ in range(2):
             submit_on_commit(("letter", "idempotent", once))
         if is_0_6_or_later:
-            promised |= promise_tasks_of_0_6()
+            promised |= promise_tasks_since_0_6()
 
     with closing(sqlite3.connect("site.db")) as site:
         dump = {f"{number:02}": statement for number, statement in enumerate(site.iterdump())}
     return {"site": dump, "promised": promised}
 
 
-def promise_tasks_of_0_6():
+def promise_tasks_since_0_6():
     from buquet.contrib.django import submit_on_commit, tasks
+    from tests.released.typed_app import UNANNOTATED, show
 
     notify = tasks.task("notify", other_queues=["bulk"])(lambda user: user)
-    return {
+    promised = {
         "forgetting": submit_on_commit(("pin", "4711", {"forget_input": "ended"})),
         "bulk": submit_on_commit(notify.using(queue_name="bulk").prepare("eve")),
     }
+    if is_0_12_or_later:
+        promised["unannotated"] = submit_on_commit(show.prepare(UNANNOTATED))
+    return promised
 
 
 def pause_a_named_queue():
@@ -349,6 +354,19 @@ def resubmit_a_scheduled_run():
     [run] = queue.list(task_type="rent")
     ids["cancelled run"] = queue.cancel(run.id).id
     ids["resubmitted run"] = queue.resubmit(run.id).id
+
+
+def pass_values_without_annotations():
+    from tests.released.typed_app import UNANNOTATED, show
+
+    first, second = show.submit_many([{"values": UNANNOTATED}] * 2)
+    ids["unannotated batch 1"] = first.id
+    ids["unannotated batch 2"] = second.id
+    ids["unannotated"] = show.submit(UNANNOTATED).id
+    ids["unannotated large"] = show.submit(UNANNOTATED, LARGE).id
+    ids["unannotated unique"] = show.using(unique=True).submit(UNANNOTATED).id
+    ids["unannotated cancelled"] = queue.cancel(show.submit(UNANNOTATED).id).id
+    queue.schedules.save("show the values", show.prepare(UNANNOTATED), cron="@yearly")
 
 
 def objects_in(other_store):
@@ -460,7 +478,7 @@ def leave_rows_in_the_sqlalchemy_outbox():
     from sqlalchemy.orm import Session
 
     from buquet.contrib.sqlalchemy import Outbox, submit_on_commit
-    from tests.released.typed_app import ANN, BILL, bill
+    from tests.released.typed_app import ANN, BILL, UNANNOTATED, bill, show
 
     shop = Queue(open_store("memory:", clock=clock), by="ann@host")
     engine = sa.create_engine("sqlite:///shop.db")
@@ -505,6 +523,8 @@ def leave_rows_in_the_sqlalchemy_outbox():
             call(session, ("letter", input, {"unique": "draft", "on_conflict": "debounce"}))
         for _ in range(2):
             call(session, ("letter", "idempotent", {"idempotency_key": "once"}))
+        if is_0_12_or_later:
+            promised["unannotated"] = call(session, show.prepare(UNANNOTATED))
 
     with closing(sqlite3.connect("shop.db")) as database:
         return {
@@ -563,6 +583,8 @@ def use_features_since_0_6():
         recordings["postgres"] = fill_a_postgres_table()
     if is_0_11_or_later:
         recordings["sqlalchemy"] = leave_rows_in_the_sqlalchemy_outbox()
+    if is_0_12_or_later:
+        pass_values_without_annotations()
     return recordings
 
 

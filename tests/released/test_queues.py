@@ -44,6 +44,7 @@ since_0_8 = pytest.mark.parametrize("release", RELEASES[8:])
 since_0_9 = pytest.mark.parametrize("release", RELEASES[9:])
 since_0_10 = pytest.mark.parametrize("release", RELEASES[10:])
 since_0_11 = pytest.mark.parametrize("release", RELEASES[11:])
+since_0_12 = pytest.mark.parametrize("release", RELEASES[12:])
 # Four tests list, write conditionally and delete. The others show nothing more of a store.
 STORES = ["memory", "sqlite", "seaweed"]
 
@@ -723,15 +724,21 @@ def test_a_receipt_keeps_a_row_from_being_submitted_again(old, rows):
     assert stored == [old.id("with a receipt")]
 
 
-@since_0_11
-def test_sqlalchemy_outbox_rows_are_forwarded_once_and_run_whole(release, tmp_path, monkeypatch):
+@pytest.fixture
+def shop(release, tmp_path):
+    """The queue of the release's SQLAlchemy app, and an engine for the app's database."""
     recorded = load("queues", release)["sqlalchemy"]
     old = OldQueue(recorded, restore.in_memory(recorded, restore.clock_of(recorded)))
     with closing(sqlite3.connect(tmp_path / "shop.db")) as file:
         file.executescript("\n".join(recorded["site"]))
-    engine = sa.create_engine(f"sqlite:///{tmp_path}/shop.db", poolclass=sa.pool.NullPool)
+    return old, sa.create_engine(f"sqlite:///{tmp_path}/shop.db", poolclass=sa.pool.NullPool)
+
+
+@since_0_11
+def test_sqlalchemy_outbox_rows_are_forwarded_once_and_run_whole(shop, monkeypatch):
+    old, engine = shop
     outbox = Outbox(sa.MetaData())
-    promised, now = recorded["promised"], old.clock.now()
+    promised, now = old.recorded["promised"], old.clock.now()
     old.clock.advance(minutes=5)
     # The refused row's retry is due by the real clock of the machine that recorded it.
     monkeypatch.setattr(SqlAlchemyTable, "now", lambda _: datetime.fromisoformat("2100-01-01"))
@@ -752,6 +759,55 @@ def test_sqlalchemy_outbox_rows_are_forwarded_once_and_run_whole(release, tmp_pa
     assert typed_app.bill.result(old.queue.get(promised["typed"])) == typed_app.BILL
     old.clock.advance(hours=1)
     assert old.run("letter") == ["options"]
+
+
+def assert_unannotated_values_arrive(queue, task_ids):
+    Worker(queue, typed_app.tasks, check=False).drain()
+
+    # Unlike equality, `repr` also shows the zone of a time and the digits of a decimal.
+    assert {queue.get(task_id).result() for task_id in task_ids} == {repr(typed_app.UNANNOTATED)}
+
+
+@since_0_12
+@pytest.mark.parametrize("old", ["sqlite", "copy"], indirect=True)
+def test_unannotated_values_arrive_with_their_types(old):
+    task_ids = [old.id(name) for name in old.tasks if name.startswith("unannotated")]
+    typed_app.tasks.bind(old.queue)
+
+    again = typed_app.show.using(unique=True).submit(typed_app.UNANNOTATED)
+    old.queue.replay(old.id("unannotated cancelled"))
+
+    assert again.id == old.id("unannotated unique")
+    assert_unannotated_values_arrive(old.queue, task_ids)
+
+
+@since_0_12
+def test_a_schedule_with_spaces_in_its_name_passes_unannotated_values(old):
+    triggered = old.queue.schedules.trigger("show the values")
+    old.clock.advance(days=366)
+    old.queue.schedules.plan()
+
+    [planned] = {task.id for task in old.queue.list(task_type="show", since=old.clock.now())}
+    assert_unannotated_values_arrive(old.queue, [triggered.id, planned])
+
+
+@since_0_12
+def test_django_outbox_rows_keep_the_types_of_unannotated_values(old, rows):
+    old.clock.advance(minutes=5)
+
+    call_command("buquet_sweep")
+
+    assert_unannotated_values_arrive(old.queue, [old.recorded["promised"]["unannotated"]])
+
+
+@since_0_12
+def test_sqlalchemy_outbox_rows_keep_the_types_of_unannotated_values(shop):
+    old, engine = shop
+    old.clock.advance(minutes=5)
+
+    Outbox(sa.MetaData()).forward(engine, old.queue)
+
+    assert_unannotated_values_arrive(old.queue, [old.recorded["promised"]["unannotated"]])
 
 
 @since_0_3

@@ -1,9 +1,10 @@
 """Task functions with types, limits and dependencies, and the calls in the stored queues."""
 
 from dataclasses import dataclass
-from datetime import date
+from datetime import UTC, date, datetime, time
 from decimal import Decimal
 from uuid import UUID
+from zoneinfo import ZoneInfo
 
 from pydantic import BaseModel, Field
 
@@ -34,6 +35,17 @@ class Bill:
 
 ANN = Customer(id=UUID(int=7), fullName="Ann")
 BILL = Bill(ANN, [Line(Decimal("9.90")), Line(Decimal(2), 3)], date(2030, 1, 31))
+UNANNOTATED = [
+    UUID(int=7),
+    str(UUID(int=7)),
+    datetime(2030, 1, 31, 9, 30, 0, 250, tzinfo=UTC),
+    datetime(2030, 10, 27, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Berlin")),
+    datetime.fromisoformat("2030-01-31T09:30"),
+    {"day": date(2030, 1, 31), "hour": time(9, 30), "note": "2030-01-31"},
+    Decimal("9.90"),
+    b"\x00\xff",
+]
+"""Values that need no annotation since 0.12, among strings that look like them."""
 
 
 @tasks.task("bill")
@@ -59,6 +71,11 @@ def join(context):
 @tasks.task("refresh", unique=True)
 def refresh(full=False):
     return full
+
+
+@tasks.task("show")
+def show(values, padding=""):
+    return repr(values)
 
 
 def submit_with_keys(queue):
