@@ -12,7 +12,7 @@ from functools import partial
 from tempfile import TemporaryDirectory
 
 from tests.compare.comparison import find_lasting_trouble, find_regressions, runner_for
-from tests.compare.plans import STORES, draw
+from tests.compare.plans import STORES, draw_all
 from tests.released import RELEASES
 from tests.released.code import ROOT, unpack
 
@@ -57,23 +57,26 @@ def check_plan(run_old, run_new, plan):
 
 def report(seeds, commit, check, store=None):
     print(f"Comparing with {commit} from seed {seeds[0]} on. Only findings are shown.", flush=True)
-    worse_count = lasting_count = 0
-    plans = [draw(seed, store) for seed in seeds]
+    worse_seeds = set()
+    lasting_seeds = set()
+    plans = draw_all(seeds, store)
     command = f"make compare BASE={shlex.quote(commit)}"
     if store:
         command += f" STORE={store}"
     with ThreadPoolExecutor(os.cpu_count()) as pool:
         for plan, (regressions, lasting_trouble) in zip(plans, pool.map(check, plans), strict=True):
-            worse_count += bool(regressions)
-            lasting_count += bool(lasting_trouble)
+            if regressions:
+                worse_seeds.add(plan.seed)
+            if lasting_trouble:
+                lasting_seeds.add(plan.seed)
             lines = [f"WORSE: {each}" for each in regressions]
             lines += [f"Outlasts the incident: {each}" for each in lasting_trouble]
             if lines:
                 repeat = f"Repeat: {command} FIRST={plan.seed} SEEDS=1"
                 print(f"\nSeed {plan.seed}: {plan}", *lines, repeat, sep="\n  ", flush=True)
-    print(f"\nSeeds that are worse than on {commit}: {worse_count} of {len(seeds)}.")
-    print(f"Seeds with trouble that outlasts its incident: {lasting_count}.")
-    return 1 if worse_count else 0
+    print(f"\nSeeds that are worse than on {commit}: {len(worse_seeds)} of {len(seeds)}.")
+    print(f"Seeds with trouble that outlasts its incident: {len(lasting_seeds)}.")
+    return 1 if worse_seeds else 0
 
 
 if __name__ == "__main__":

@@ -18,6 +18,11 @@ SUCCESS_HOOK_SECONDS = 0.2
 
 TASKS_IN_DEPLOY = 600
 
+TASKS_IN_TIGHT_BACKLOG = 1600
+TIGHT_TTL_SECONDS = 2
+"""A worker must start 800 tasks per second. On `postgres-far`, one that claims a hundred tasks at a
+time starts about 1,800."""
+
 FAILING_TASKS = 4
 SLOW_SECONDS = 20
 
@@ -62,11 +67,13 @@ class QuickBacklog:
                 self._submit_until_strike(TASKS_IN_DEPLOY)
             case "tasks turn slow":
                 self._submit_slow_between_quick()
+            case "tight backlog":
+                self._submit_tight_backlog()
 
     def figures(self):
         """Return the figures that only this incident has."""
         match self._incident:
-            case "kills during a backlog":
+            case "kills during a backlog" | "tight backlog":
                 return {"missed deadlines": self._outcomes.count_missed(self._task_ids)}
             case "deploy during a backlog":
                 return {"overtaking": self._outcomes.most_overtaken(self._task_ids)}
@@ -100,6 +107,10 @@ class QuickBacklog:
         calls += [{"seconds": SLOW_SECONDS}] * sum(self._plan.threads)
         calls += [quick] * 300
         self._submit(calls)
+
+    def _submit_tight_backlog(self):
+        for _ in range(TASKS_IN_TIGHT_BACKLOG):
+            self._submit_one({"seconds": 0}, {"ttl": TIGHT_TTL_SECONDS})
 
     def _submit(self, calls, **options):
         """Submit tasks in turn, so that each has its own due time and a place in the order."""

@@ -18,6 +18,7 @@ SLACK = {
     "catch-up time": 10,
     "backlog time": 1,
     "chain time": 10,
+    "dependent wait": 10,
     "peak memory": 100,
     # A kill costs anything from none to all of a group's tasks, so allow for half a group.
     "repeated tasks": 16,

@@ -8,15 +8,18 @@ from functools import partial
 from buquet import Limit, Queue, StoreError, Sweeper, Worker
 from buquet.testing import Crash
 from tests.compare.backlogs import QuickBacklog
+from tests.compare.busy_chains import BusyChains
 from tests.compare.leaks import LeakingTasks
 from tests.compare.outcomes import NEVER, Outcomes
 from tests.compare.plans import (
     AIMED_INCIDENTS,
+    CHAIN_KILLS,
     CULPRIT_COUNTS,
     DATABASES,
     LASTING_SLOWDOWN,
     LEAK,
     POWER_CUT,
+    TIGHT_BACKLOG,
 )
 from tests.compare.power_cut import ChainsInPowerCut
 from tests.compare.web_app import WebApp
@@ -81,6 +84,7 @@ class Deployment:
             fleet, plan, self._outcomes, kill=self._kill, deploy=self._stop_and_restart
         )
         self._chains = ChainsInPowerCut(fleet, plan, self._outcomes, cut_power=self._cut_power)
+        self._busy_chains = BusyChains(fleet, plan, self._outcomes, kill=self._kill)
         self._leaks = LeakingTasks(fleet, plan, self._outcomes)
         fleet.handler = self._outcomes.handle
         Worker(fleet.queue).task("urgent", **FEATURES[plan.feature])(fleet.handler)
@@ -99,7 +103,7 @@ class Deployment:
         self._start()
         for number, incident in enumerate(self.plan.incidents):
             delay = PHASE_SECONDS["before"] + number * SECOND_INCIDENT_DELAY
-            is_aimed = incident in (*AIMED_INCIDENTS, POWER_CUT, LEAK)
+            is_aimed = incident in (*AIMED_INCIDENTS, POWER_CUT, LEAK, TIGHT_BACKLOG, CHAIN_KILLS)
             begin = self._begin_aimed_incident if is_aimed else self._begin_incident
             self._after(delay, begin, incident)
         durations = dict(PHASE_SECONDS)
@@ -129,6 +133,7 @@ class Deployment:
             "skipped hooks": outcomes.count_skipped_hooks(),
             **self._quick_backlog.figures(),
             **self._chains.figures(),
+            **self._busy_chains.figures(),
             **self._leaks.figures(),
             "catch-up time": round(self._finish_catch_up()),
         }
@@ -219,6 +224,8 @@ class Deployment:
         self._quick_backlog.register(worker, number)
         if POWER_CUT in self.plan.incidents:  # one more task type would change all other runs
             self._chains.register(worker)
+        if CHAIN_KILLS in self.plan.incidents:
+            self._busy_chains.register(worker, number)
         worker.queue.on_expired(self._note_expiry)
         self._start_command(process, partial(self._run_worker, number, worker))
         self._workers[number] = process, worker
@@ -342,6 +349,8 @@ class Deployment:
             self.fleet.queue.submit("suspect", LONG_SUSPECT_SECONDS)
         elif incident == POWER_CUT:
             self._chains.begin()
+        elif incident == CHAIN_KILLS:
+            self._busy_chains.begin()
         elif incident == LEAK:
             self._leaks.begin()
         else:

@@ -50,6 +50,14 @@ LEAK = "leaking tasks"
 
 LEAK_SEED_INTERVAL = 29
 
+TIGHT_BACKLOG = "tight backlog"
+"""An aimed incident in which a worker misses deadlines if it drains a backlog too slowly."""
+
+CHAIN_KILLS = "kills during chains"
+
+EXTRA_SEED_INTERVAL = 10
+"""Every tenth seed has a second plan, so that these two incidents displace no other plan."""
+
 DATABASES = ("postgres", "postgres-far")
 STORES = ("aws", "aws-slow", "sqlite", "queueing", "throttling", *DATABASES)
 
@@ -110,12 +118,23 @@ class Plan(NamedTuple):
     def __str__(self):
         workers = "bursts" if self.has_bursts else "workers"
         store = f"{self.store} without notifications" if self.loses_notifications else self.store
+        machines = "one machine" if self.shares_machine else "separate machines"
         return (
-            f"{' and '.join(self.incidents)} on {store}; "
+            f"{' and '.join(self.incidents)} on {store} and {machines}; "
             f"{workers} with {'+'.join(map(str, self.threads))} threads; rate={self.rate}, "
             f"task_seconds={self.task_seconds}, ttl={self.ttl}, "
             f"background={self.background}, feature={self.feature}, submits={self.submits}"
         )
+
+
+def draw_all(seeds, store=None):
+    """Return the plans for these seeds, including the second plans that some of them have."""
+    plans = []
+    for seed in seeds:
+        plans.append(draw(seed, store))
+        if seed % EXTRA_SEED_INTERVAL == 0:
+            plans.append(_draw_extra(seed, store))
+    return plans
 
 
 def draw(seed, store=None):
@@ -161,6 +180,18 @@ def _draw_aimed(seed, store):
             crash_after = choice([2, 10])
             return plan._replace(shares_machine=True, crash_after=crash_after, extra_seconds=100)
     return plan
+
+
+def _draw_extra(seed, store):
+    """Return the tight backlog, or kills during chains on each kind of store and machine."""
+    choice = random.Random(f"extra {seed}").choice
+    plans = [Plan(incidents=(TIGHT_BACKLOG,), store="postgres-far")]
+    for chain_store in ("sqlite", "aws", choice(DATABASES)):
+        # The run must outlast a wait for the three-minute check.
+        chains = Plan(incidents=(CHAIN_KILLS,), store=chain_store, extra_seconds=180)
+        plans += [chains, chains._replace(shares_machine=True)]
+    plan = plans[seed // EXTRA_SEED_INTERVAL % len(plans)]
+    return plan._replace(store=store or plan.store, rate=0.5, ttl=30, seed=seed)
 
 
 def _draw_power_cut(seed, store):

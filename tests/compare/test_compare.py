@@ -1,19 +1,31 @@
 """`make compare` finds a planted regression, and its incidents affect both versions."""
 
 import shutil
+from itertools import product
 
 import pytest
 
 from buquet import StoreUnavailable, Worker
 from tests.compare import deployment
 from tests.compare.__main__ import DEFAULT_SEED_COUNT, main, report
-from tests.compare.backlogs import TASKS_IN_DEPLOY
+from tests.compare.backlogs import TASKS_IN_DEPLOY, TASKS_IN_TIGHT_BACKLOG
 from tests.compare.comparison import find_lasting_trouble, runner_for, worse_figures
 from tests.compare.outcomes import Outcomes
-from tests.compare.plans import AIMED_INCIDENTS, DATABASES, INCIDENTS, LEAK, POWER_CUT, Plan, draw
+from tests.compare.plans import (
+    AIMED_INCIDENTS,
+    CHAIN_KILLS,
+    DATABASES,
+    INCIDENTS,
+    LEAK,
+    POWER_CUT,
+    TIGHT_BACKLOG,
+    Plan,
+    draw,
+    draw_all,
+)
 from tests.fleet.fleet import new_fleet
 from tests.released import RELEASES
-from tests.released.code import ROOT, released_package
+from tests.released.code import ROOT, released_package, unpack
 
 SMALL_SEED = "5"
 """A seed with one worker and little traffic, which is quick to run."""
@@ -48,8 +60,16 @@ def around_large_groups():
         yield run_old, run_new
 
 
+@pytest.fixture(scope="module")
+def run_0_12(tmp_path_factory):
+    """Yield a runner for 0.12, whose backlogs are slow and whose kills stall chains."""
+    with runner_for(unpack("aedc7271", tmp_path_factory.mktemp("release"))) as run:
+        run(Plan(rate=0.5), 0)  # see `runners`
+        yield run
+
+
 def default_plans(first_seed):
-    return [draw(seed) for seed in range(first_seed, first_seed + DEFAULT_SEED_COUNT)]
+    return draw_all(range(first_seed, first_seed + DEFAULT_SEED_COUNT))
 
 
 def copy_package(folder, patch, source=ROOT):
@@ -87,8 +107,35 @@ def test_every_default_run_has_each_incident_and_each_aimed_one_on_both_kinds_of
         on_database = {plan.incidents[0] for plan in plans if plan.store in DATABASES}
         elsewhere = {plan.incidents[0] for plan in plans if plan.store not in DATABASES}
 
-        assert on_database | elsewhere == {*INCIDENTS, *AIMED_INCIDENTS, POWER_CUT, LEAK}
+        others = {POWER_CUT, LEAK, TIGHT_BACKLOG, CHAIN_KILLS}
+        assert on_database | elsewhere == {*INCIDENTS, *AIMED_INCIDENTS, *others}
         assert on_database & elsewhere >= set(AIMED_INCIDENTS)
+
+
+def test_every_default_run_has_kills_during_chains_on_each_kind_of_store_and_machine():
+    for first_seed in range(0, 10**7, 99_991):
+        plans = [plan for plan in default_plans(first_seed) if CHAIN_KILLS in plan.incidents]
+        kinds = {(plan.store.removesuffix("-far"), plan.shares_machine) for plan in plans}
+
+        assert kinds == set(product(["sqlite", "aws", "postgres"], [False, True]))
+
+
+def test_tight_backlog_shows_a_worker_with_too_many_round_trips(around_large_groups, run_0_12):
+    _, run_0_11 = around_large_groups
+    plan = next(plan for plan in default_plans(0) if TIGHT_BACKLOG in plan.incidents)
+
+    old, new = (run(plan, 0)["whole run"]["missed deadlines"] for run in (run_0_11, run_0_12))
+
+    assert old == 0
+    assert new > TASKS_IN_TIGHT_BACKLOG / 3
+
+
+@pytest.mark.parametrize("shares_machine", [False, True])
+def test_dependent_wait_shows_chains_that_a_kill_has_stalled(run_0_12, shares_machine):
+    plans = (plan for plan in default_plans(0) if CHAIN_KILLS in plan.incidents)
+    plan = next(plan for plan in plans if plan.shares_machine == shares_machine)
+
+    assert run_0_12(plan, 0)["whole run"]["dependent wait"] > 120
 
 
 @pytest.mark.parametrize(
