@@ -127,7 +127,7 @@ def with_marks(batch: Batch, marks: Collection[Mark]) -> Batch:
 
 def batches_to_wake(old: Batch, new: Batch) -> BatchesToWake:
     """Return the batches whose waiting tasks must be checked after `old` has changed to `new`."""
-    wakes = _dependents_to_wake(old, new) if new.marks else {}
+    wakes = _dependents_to_wake(old.unfinished, new) if new.marks else {}
     if DEPENDENCIES in new.requires:
         # A task has begun to wait, or its check was cut short.
         before = {task.id: task.cursor or 0 for task in old.waiting}
@@ -139,8 +139,17 @@ def batches_to_wake(old: Batch, new: Batch) -> BatchesToWake:
     return wakes
 
 
-def _dependents_to_wake(old: Batch, new: Batch) -> BatchesToWake:
-    ended = {task.id for task in old.unfinished} - {task.id for task in new.unfinished}
+def batches_to_wake_after_crash(batch: Batch) -> BatchesToWake:
+    """Return the batches whose checks may be lost if a worker has died while it used `batch`."""
+    wakes = _dependents_to_wake(batch.tasks, batch)
+    if batch.waiting:
+        wakes.setdefault(batch.id, set())
+    return wakes
+
+
+def _dependents_to_wake(tasks: Iterable[Task], new: Batch) -> BatchesToWake:
+    """Return the batches to wake for those of `tasks` that have finished in `new`."""
+    ended = {task.id for task in tasks} - {task.id for task in new.unfinished}
     if not ended:
         return {}
     wakes: BatchesToWake = {}

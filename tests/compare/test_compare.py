@@ -25,7 +25,7 @@ from tests.compare.plans import (
 )
 from tests.fleet.fleet import new_fleet
 from tests.released import RELEASES
-from tests.released.code import ROOT, released_package, unpack
+from tests.released.code import ROOT, released_package
 
 SMALL_SEED = "5"
 """A seed with one worker and little traffic, which is quick to run."""
@@ -61,9 +61,9 @@ def around_large_groups():
 
 
 @pytest.fixture(scope="module")
-def run_0_12(tmp_path_factory):
+def run_0_12():
     """Yield a runner for 0.12, whose backlogs are slow and whose kills stall chains."""
-    with runner_for(unpack("aedc7271", tmp_path_factory.mktemp("release"))) as run:
+    with runner_for(released_package("aedc7271")) as run:
         run(Plan(rate=0.5), 0)  # see `runners`
         yield run
 
@@ -131,11 +131,16 @@ def test_tight_backlog_shows_a_worker_with_too_many_round_trips(around_large_gro
 
 
 @pytest.mark.parametrize("shares_machine", [False, True])
-def test_dependent_wait_shows_chains_that_a_kill_has_stalled(run_0_12, shares_machine):
+def test_dependent_wait_shows_chains_that_a_kill_has_stalled(runners, run_0_12, shares_machine):
     plans = (plan for plan in default_plans(0) if CHAIN_KILLS in plan.incidents)
     plan = next(plan for plan in plans if plan.shares_machine == shares_machine)
+    _, run = runners
 
-    assert run_0_12(plan, 0)["whole run"]["dependent wait"] > 120
+    findings = worse_figures(
+        [("whole run", "dependent wait")], lambda _: run(plan, 0), lambda _: run_0_12(plan, 0)
+    )
+
+    assert findings
 
 
 @pytest.mark.parametrize(

@@ -167,7 +167,14 @@ class Scene:
 
     def restart(self):
         with self.queue.hooks.running_pending_on_exit():
-            recover_dead_worker(self.queue.ledger, "dead", [self.task.batch_id], [], by="new")
+            recover_dead_worker(
+                self.queue.ledger,
+                "dead",
+                [self.task.batch_id],
+                [],
+                by="new",
+                queue_check=lambda *_: None,
+            )
 
     def drain(self):
         self.worker.drain()

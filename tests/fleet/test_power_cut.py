@@ -10,7 +10,7 @@ from tests.support.planted_faults import caught
 
 BOOT_SECONDS = 10
 TTL = 120
-"""Longer than a lease, but shorter than the wait for a sweep to check a blocked batch."""
+"""Longer than a lease, but shorter than the wait for the regular check of a blocked batch."""
 
 
 @pytest.fixture
@@ -48,13 +48,14 @@ def test_new_worker_runs_a_dependent_that_is_blocked_again(fleet, burst):
     assert fleet.queue.get(dependent).status is TaskStatus.COMPLETED
 
 
-def test_dependent_meets_its_deadline_if_the_disk_moves_to_a_running_machine(fleet):
+@pytest.mark.parametrize("sweep_interval", [None, 60])
+def test_dependent_meets_its_deadline_if_the_disk_moves_to_a_running_machine(fleet, sweep_interval):
     fleet.run(3600)
     booted_at = fleet.bucket.booted_at
     dependent = finish_dependency_and_cut_power(fleet, ttl=TTL)
     fleet.bucket.booted_at = booted_at
 
-    restart(fleet)
+    restart(fleet, sweep_interval=sweep_interval)
     fleet.run(TTL)
 
     assert fleet.queue.get(dependent).status is TaskStatus.COMPLETED

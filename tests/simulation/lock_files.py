@@ -11,7 +11,7 @@ class SimLockFile:
     def __init__(self, _store, worker_id, holdings):
         self._worker_id = worker_id
         self._read_holdings = holdings
-        self._holdings = (), ()
+        self._holdings = None
         self._locker = None
 
     @contextmanager
@@ -19,6 +19,7 @@ class SimLockFile:
         process = self._locker = current().process
         files = {} if process.machine is None else process.machine
         files[self._worker_id] = self
+        self._holdings = self._read_holdings()  # they are empty, but their fields vary by release
         try:
             yield
         finally:

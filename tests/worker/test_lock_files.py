@@ -235,8 +235,8 @@ def test_file_from_another_boot_or_machine_is_discarded(folder, tmp_path, monkey
 
 
 def test_dead_workers_file_has_its_latest_holdings():
-    latest = Holdings(["c"], ["api/zoë\n"])
-    holdings = iter([Holdings(["a" * 100, "b" * 100], []), latest])
+    latest = Holdings(["c"], ["api/zoë\n"], ["d"])
+    holdings = iter([Holdings(["a" * 100, "b" * 100], [], ["e" * 100]), latest])
     file = lock_file("web.example.com-1-3eaf65", lambda: next(holdings))
 
     with crashing(file):
@@ -246,11 +246,32 @@ def test_dead_workers_file_has_its_latest_holdings():
     assert find_dead_workers() == {"web.example.com-1-3eaf65": latest}
 
 
+@pytest.mark.parametrize("leftover", [b"", b'", "older"], []]\n', b"[]]\n", b"\n"])
+def test_file_of_0_12_has_no_queued_checks(folder, leftover):
+    leave_dead_file("dead")
+    [path] = folder.iterdir()
+    header, *_ = path.read_bytes().splitlines(keepends=True)
+
+    path.write_bytes(header + b'[["batch"], ["api"]]\n' + leftover)
+
+    assert find_dead_workers() == {"dead": Holdings(["batch"], ["api"])}
+
+
+def test_line_that_0_12_reads_has_only_batches_and_limits(folder):
+    file = lock_file("dead", lambda: Holdings(["batch"], ["api"], ["dependent"]))
+
+    with crashing(file):
+        file.update()
+
+    [path] = folder.iterdir()
+    assert path.read_bytes().splitlines()[1] == b'[["batch"], ["api"]]'
+
+
 def test_worker_that_died_during_a_write_is_still_found(folder):
     leave_dead_file("dead", "batch")
     [path] = folder.iterdir()
 
-    os.truncate(path, path.stat().st_size - 5)
+    os.truncate(path, path.stat().st_size - len(b" []]\n[]\n"))
 
     assert find_dead_workers() == {"dead": Holdings()}
 

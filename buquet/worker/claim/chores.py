@@ -53,6 +53,8 @@ class Chores:
         if isinstance(chore, LimitRequest):
             self._context.limits.ask(chore)
         else:
+            # The check may cancel tasks, whose own dependents a crash would then leave waiting.
+            self._context.lock_file.update()
             check_and_claim = self._check_dependencies_and_claim if may_claim else None
             self._context.dispatcher.dependency_checks.do(chore, check_and_claim)
 

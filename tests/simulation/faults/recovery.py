@@ -5,7 +5,7 @@ Codes such as G4 refer to the numbered guarantees in docs/guarantees.md.
 
 from datetime import timedelta
 
-from tests.simulation.faults.planting import Catalog, skip
+from tests.simulation.faults.planting import Catalog, returns, skip
 
 catalog = Catalog("recovery")
 add, wrap = catalog.add, catalog.wrap
@@ -17,6 +17,18 @@ add(
     timedelta(days=30),
 )
 add("crash", "a replacement frees no slots", "ledger.recovery._free_slots", skip)
+add(
+    "crash",
+    "a replacement checks no dependents",
+    "core.dependencies.batches_to_wake_after_crash",
+    returns({}),
+)
+add(
+    "crash",
+    "a sweep checks no dependents after a death",
+    "sweeper.choosing._is_unchecked_since_a_death",
+    returns(False),
+)
 
 
 @wrap("crash", "only the heartbeat names a dead worker's tasks", "worker.run.run.Run._holdings")
