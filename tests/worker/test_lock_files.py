@@ -424,7 +424,7 @@ def queue_file(tmp_path, monkeypatch):
 
 
 def folder_beside(queue_file):
-    return queue_file.with_name(f"queue.db-workers-{os.geteuid()}")
+    return queue_file.with_name(f".queue.db-workers-{os.geteuid()}")
 
 
 def crash_on(queue_file):
@@ -448,6 +448,32 @@ def test_dead_worker_is_found_through_a_symlink_but_not_by_another_queue(queue_f
     assert dead_ids_on(other_file) == []
     assert dead_ids_on(queue_file) == ["dead"]
     assert set(queue_file.parent.iterdir()) == {queue_file, other_file}
+
+
+def test_shell_patterns_for_the_queues_files_match_no_folder(queue_file):
+    with LockFile(SqliteStore(queue_file), "live", Holdings).held():
+        assert folder_beside(queue_file).is_dir()
+        assert list(queue_file.parent.glob("queue.db*")) == [queue_file]
+
+
+def move_to_folder_of_0_12(queue_file):
+    return folder_beside(queue_file).rename(f"{queue_file}-workers-{os.geteuid()}")
+
+
+def test_dead_worker_of_0_12_is_found_and_its_folder_is_removed(queue_file):
+    crash_on(queue_file)
+    move_to_folder_of_0_12(queue_file)
+
+    assert dead_ids_on(queue_file) == ["dead"]
+    assert list(queue_file.parent.iterdir()) == [queue_file]
+
+
+def test_live_worker_of_0_12_keeps_its_folder(queue_file):
+    with LockFile(SqliteStore(queue_file), "live", Holdings).held():
+        old_folder = move_to_folder_of_0_12(queue_file)
+
+        assert dead_ids_on(queue_file) == []
+        assert len(files_in(old_folder)) == 1
 
 
 def test_live_worker_is_not_dead_in_a_copy_of_the_directory(queue_file, tmp_path):
