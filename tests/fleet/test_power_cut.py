@@ -6,6 +6,7 @@ import pytest
 
 from buquet import TaskStatus
 from tests.fleet.fleet import new_fleet
+from tests.simulation.faults.planting import returns
 from tests.support.planted_faults import caught
 
 BOOT_SECONDS = 10
@@ -88,6 +89,55 @@ def test_new_worker_reads_no_blocked_batch_without_a_recent_reboot(fleet, has_re
     assert not [key for key in keys if dependent.batch_id in key]
 
 
+@pytest.mark.parametrize("workers", [1, 3])
+def test_new_workers_read_no_blocked_batch_after_a_clean_reboot(fleet, workers):
+    fleet.start()
+    dependency = fleet.submit(1, delay=86400)
+    dependent = fleet.queue.get(fleet.submit(1, depends_on=dependency))
+    fleet.run(1)
+    fleet.engine.start(fleet.processes[0], "stop", fleet.workers[0].stop)
+    fleet.run(1)
+    fleet.bucket.cut_power()
+    keys = []
+    fleet.bucket.fault = lambda request: keys.append(request.params["Key"])
+
+    for _ in range(workers):
+        restart(fleet)
+    fleet.run(10)
+
+    assert keys
+    assert not [key for key in keys if dependent.batch_id in key]
+
+
+def test_sweep_repeats_a_producers_unblocking_if_no_worker_was_running(fleet):
+    dependency = fleet.submit(0)
+    fleet.start(burst=True)
+    fleet.run(5)
+    dependent = fleet.submit(0, depends_on=dependency)
+    fleet.bucket.cut_power()
+    assert fleet.queue.get(dependent).is_waiting
+
+    restart(fleet)
+    fleet.run(185)
+
+    assert fleet.queue.get(dependent).status is TaskStatus.COMPLETED
+
+
+def test_new_worker_repeats_a_producers_unblocking_if_a_worker_was_running(fleet):
+    dependency = fleet.submit(0)
+    fleet.start()
+    fleet.run(5)
+    dependent = fleet.submit(0, depends_on=dependency)
+    fleet.processes[0].die()
+    fleet.bucket.cut_power()
+    assert fleet.queue.get(dependent).is_waiting
+
+    restart(fleet)
+    fleet.run(1)
+
+    assert fleet.queue.get(dependent).status is TaskStatus.COMPLETED
+
+
 def _without_uptime(note_page, checks, page, **options):
     with mock.patch.object(checks._ledger.store.clock, "monotonic", return_value=1e9):
         return note_page(checks, page, **options)
@@ -106,6 +156,12 @@ def _with_every_unblocking_undone(is_durable, commit):
             "worker.dependency_checks.DependencyChecks.note_page",
             _without_uptime,
             test_new_worker_runs_a_dependent_that_is_blocked_again,
+        ),
+        caught(
+            "a new worker checks all batches after a clean reboot too",
+            "worker.dependency_checks.DependencyChecks._may_predate_power_cut",
+            returns(True),
+            test_new_workers_read_no_blocked_batch_after_a_clean_reboot,
         ),
         caught(
             "unblocking a delayed task doesn't wait for the disk",
