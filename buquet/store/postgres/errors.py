@@ -66,3 +66,8 @@ def to_store_error(error: Exception, table: str) -> StoreError:
     problem = kind(f"Can't use the PostgreSQL table {table!r}: {message}. {advice}")
     problem.code = code
     return problem
+
+
+def is_read_only(error: StoreError) -> bool:
+    """Return whether a read-only server has refused a write or a connection."""
+    return str(error).endswith(_REPLICA[1])

@@ -135,6 +135,10 @@ class Pool:
         finally:
             self._interrupt_subscribers()
 
+    def close_idle(self) -> None:
+        """Close the idle connections, except the one for heartbeats."""
+        self._for_others.close_idle()
+
     def close(self) -> None:
         """Close the idle connections. The pool can still be used."""
         self.for_heartbeats.close_idle()

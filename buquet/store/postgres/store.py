@@ -17,11 +17,14 @@ from buquet.store.abilities import Abilities, HasAbilities
 from buquet.store.base import PAGE, Change, Conflict, Listed, Stored
 from buquet.store.bucket import BucketStore, is_committing
 from buquet.store.groups import CommitGroups
+from buquet.store.heartbeats import is_heartbeat
 from buquet.store.notifications import Announcer
+from buquet.store.patience import is_in_operation
 from buquet.store.postgres.bulk_reads import PostgresBulkReads
 from buquet.store.postgres.connection import Connection, Row, Statement
-from buquet.store.postgres.errors import RolledBack, to_store_error
+from buquet.store.postgres.errors import RolledBack, is_read_only, to_store_error
 from buquet.store.postgres.pool import Pool, shared_pool
+from buquet.store.postgres.read_only import FAILOVER_SECONDS, ReadOnlyErrors
 from buquet.store.postgres.subscription import PostgresSubscription
 from buquet.store.postgres.url import parse_url
 from buquet.store.postgres.writes import write_statement
@@ -83,6 +86,8 @@ class PostgresStore(BucketStore, HasAbilities):
         self._quoted_table = ".".join(f'"{name}"' for name in self._target.table.split("."))
         super().__init__(**options)
         self._announcer = Announcer(self.clock)
+        self._read_only_errors = ReadOnlyErrors(self._target.libpq_parameters)
+        self._has_worker = False
         self._groups: CommitGroups | None = None
         # Groups and bulk reads would bypass the methods of a subclass.
         if all(getattr(type(self), name) is getattr(PostgresStore, name) for name in REQUESTS):
@@ -223,6 +228,7 @@ class PostgresStore(BucketStore, HasAbilities):
         encoded = [each.encode() if isinstance(each, str) else each for each in values]
         pool: Pool = self.client
         can_resend = is_repeatable or is_checked
+        is_write = request in ("put", "delete")
         is_sent = False
         is_unclear = False
         problems = []
@@ -236,8 +242,13 @@ class PostgresStore(BucketStore, HasAbilities):
             statement = self._statement(request, query, encoded, notification)
             rows = self._run(connection, statement, seconds_left, stall_timeout)
             pool.has_pooler = connection.has_pooler
+            if is_write:
+                self._read_only_errors.clear()
             return rows
 
+        self._has_worker = self._has_worker or is_heartbeat()
+        if is_write and self._fails_fast():
+            pool.close_idle()  # there is only one try, and these may lead to the old server
         for timeout in self.try_timeouts(request):
             started_at = self.clock.monotonic()
             is_sent = False
@@ -249,11 +260,26 @@ class PostgresStore(BucketStore, HasAbilities):
             # Without a SQLSTATE, the server hasn't confirmed a rollback.
             is_unclear |= request == "put" and is_sent and not problems[-1].code
             # If a conditional write did take effect, its retry would report a conflict.
-            if (is_unclear and not is_repeatable) or not isinstance(problems[-1], StoreUnavailable):
+            if (is_unclear and not is_repeatable) or not self._note_failure(problems[-1]):
                 break
         if is_unclear:
             raise StoreUnclear(f"A write may or may not have taken effect. {problems[-1]}")
         raise problems[-1]
+
+    def _note_failure(self, problem: StoreError) -> bool:
+        """Record a failed try, and return whether to try again."""
+        if is_read_only(problem):
+            self._read_only_errors.record(self.clock.monotonic())
+            return not self._fails_fast()
+        return isinstance(problem, StoreUnavailable)
+
+    def _fails_fast(self) -> bool:
+        """Return whether to stop retrying read-only errors, which would tie up a web server."""
+        # A worker would use up its own retries sooner, and log more. Its submits are operations.
+        if self._has_worker and not is_in_operation():
+            return False
+        seconds = self._read_only_errors.seconds(self.clock.monotonic())
+        return seconds >= max(FAILOVER_SECONDS, self.give_up_after or 0)
 
     def _statement(
         self, request: str, query: str, values: Sequence[bytes], notification: Sequence[bytes]
