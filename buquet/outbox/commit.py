@@ -224,9 +224,10 @@ def _log_left_rows(relay: Relay, error: Exception) -> None:
             is_out_of_reach = tenants.belongs_to_tenant(table)
     if is_out_of_reach:
         logger.error(
-            "Tasks stay in an outbox that your workers may not read, so they may never run. %s "
+            "Tasks stay in an outbox that your workers may not read, so they may never run. %s %s "
             "The commit could not submit them: %s",
             table.tenant_advice,
+            tenants.SEPARATE_APPS_ADVICE,
             str(error).removesuffix(table.tenant_advice) or "It has too many tasks.",
         )
     elif isinstance(error, _OutOfTime):

@@ -18,6 +18,18 @@ JOIN pg_namespace ON pg_namespace.oid = relnamespace
 WHERE relname = '{TABLE_NAME}' AND mode = 'AccessExclusiveLock'
 """  # noqa: S608 -- a constant
 
+_OWN_SEARCH_PATH_QUERY = """
+SELECT 1 FROM pg_settings WHERE name = 'search_path'
+AND (source IN ('client', 'user', 'database user') OR current_schema() = session_user)
+"""
+"""Finds a row if the URL or the role chooses the schema. Other schemas then belong to other apps.
+A switch to a tenant changes the source to `session`."""
+
+SEPARATE_APPS_ADVICE = (
+    "This concerns only the tenants of one app. Separate apps must each keep their own outbox, so "
+    "set their search_path in the database URL or the role instead."
+)
+
 
 def belongs_to_tenant(table: Table) -> bool:
     """Return whether this thread's queries seem to reach a tenant's table, not the shared one."""
@@ -26,7 +38,9 @@ def belongs_to_tenant(table: Table) -> bool:
     is_own_by_schema = _schemas_with_outbox(table)
     if not is_own_by_schema:
         return table.is_translated()
-    return len(is_own_by_schema) > 1 and not is_own_by_schema.get("public")
+    if len(is_own_by_schema) == 1 or is_own_by_schema.get("public"):
+        return False
+    return table.is_translated() or not table.query_postgresql(_OWN_SEARCH_PATH_QUERY)
 
 
 def describe_unread_rows(table: Table) -> str:
@@ -34,14 +48,17 @@ def describe_unread_rows(table: Table) -> str:
     created_before = table.now() - ROW_OVERDUE_AFTER
     is_waiting = f"error = '' AND created_at < '{created_before:%Y-%m-%d %H:%M:%S}'"
     others = [schema for schema, is_own in _schemas_with_outbox(table).items() if not is_own]
+    if not others or table.query_postgresql(_OWN_SEARCH_PATH_QUERY):
+        return ""
     # Reading a table would wait for the whole of a migration that has locked it.
-    locked = {row[0] for row in table.query_postgresql(_LOCKED_TABLES_QUERY)} if others else set()
+    locked = {row[0] for row in table.query_postgresql(_LOCKED_TABLES_QUERY)}
     for schema in others:
         query = f"SELECT 1 FROM {schema}.{TABLE_NAME} WHERE {is_waiting} LIMIT 1"  # noqa: S608 -- quoted
         if schema not in locked and table.query_postgresql(query):
             return (
                 f"Tasks are waiting in {schema}.{TABLE_NAME} of database {table.database!r}, but "
-                f"this process doesn't read that table. {table.tenant_advice}"
+                f"this process doesn't read that table. {table.tenant_advice} "
+                f"{SEPARATE_APPS_ADVICE}"
             )
     return ""
 

@@ -305,6 +305,33 @@ def test_a_row_left_in_a_tenants_schema_is_logged_as_an_error(site, caplog, scop
     of_commit, of_sweep = logged(caplog, "ERROR")
     assert "only in the shared schema" in of_commit
     assert "acme.buquet_outbox" in of_sweep
+    assert "only the tenants of one app" in of_sweep
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("database", ["postgres"], indirect=True)
+def test_a_project_with_its_own_schema_is_not_taken_for_a_tenant(site, caplog):
+    connection = connections[site.database]
+    with ExitStack() as stack:
+        with store_down(), site.atomic():
+            site.submit(0)
+        site.rows.update(created_at=F("created_at") - timedelta(hours=1))
+        with connection.cursor() as cursor:
+            cursor.execute("CREATE SCHEMA staging")
+            cursor.execute("CREATE TABLE staging.buquet_outbox (LIKE buquet_outbox INCLUDING ALL)")
+        stack.callback(lambda: connection.cursor().execute("DROP SCHEMA staging CASCADE"))
+        stack.callback(connection.close)
+        options = {"options": "-c search_path=staging"}
+        stack.enter_context(patch.dict(connection.settings_dict, OPTIONS=options))
+        connection.close()
+
+        with store_down(), site.atomic():
+            site.submit(1)
+        sweep()
+        report = command("buquet", "doctor")
+
+    assert (inputs(), site.rows.count(), logged(caplog, "ERROR")) == ([1], 1, [])
+    assert "public.buquet_outbox" not in report
 
 
 @pytest.mark.long

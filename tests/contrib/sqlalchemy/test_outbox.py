@@ -39,6 +39,8 @@ LONG_AGO = datetime.fromisoformat("2020-01-01")
 ON_SQLITE = pytest.mark.parametrize("database", ["sqlite"], indirect=True)
 ON_POSTGRES = pytest.mark.parametrize("database", ["postgres"], indirect=True)
 SHARED_SCHEMA = 'MetaData(schema="public")'
+SEPARATE_APPS = "only the tenants of one app"
+LIKE_SHARED_OUTBOX = "(LIKE public.buquet_outbox INCLUDING ALL)"
 POOL_OF_ONE = {"poolclass": sa.pool.QueuePool, "pool_size": 1, "max_overflow": 0}
 
 
@@ -646,6 +648,7 @@ def test_a_tenants_own_engine_works_until_an_outage_leaves_a_row(tenant_site, ca
 
     [error] = logged(caplog, "ERROR")
     assert SHARED_SCHEMA in error
+    assert SEPARATE_APPS in error
 
 
 @ON_POSTGRES
@@ -699,7 +702,65 @@ def test_rows_that_a_crash_left_in_a_tenants_outbox_are_reported(
     [error] = logged(caplog, "ERROR")
     assert "acme.buquet_outbox" in error
     assert SHARED_SCHEMA in error
+    assert SEPARATE_APPS in error
     assert error in command(site.app, "doctor")
+
+
+@pytest.fixture
+def role(tenant_site, database):
+    """The URL of the role `shop`, which can read the overdue row in `public`."""
+    site = tenant_site
+    site.leave_rows(0)
+    site.execute(site.outbox.table.update().values(created_at=LONG_AGO))
+    site.execute(sa.text("CREATE ROLE shop SUPERUSER LOGIN PASSWORD 'secret'"))
+    yield database.replace("//postgres@", "//shop:secret@")
+    site.execute(sa.text("DROP OWNED BY shop CASCADE"))
+    site.execute(sa.text("DROP ROLE shop"))
+
+
+@ON_POSTGRES
+@pytest.mark.parametrize(
+    ("query", "statement"),
+    [
+        ("?options=-csearch_path%3Dacme", "SELECT 1"),
+        ("", "ALTER ROLE shop SET search_path = acme"),
+        ("", "ALTER ROLE shop IN DATABASE postgres SET search_path = acme"),
+        ("", f"CREATE SCHEMA shop CREATE TABLE buquet_outbox {LIKE_SHARED_OUTBOX}"),
+    ],
+    ids=["url", "role", "role in database", "schema named after the role"],
+)
+def test_apps_with_their_own_schemas_are_not_taken_for_tenants(
+    tenant_site, role, caplog, query, statement
+):
+    tenant_site.execute(sa.text(statement))
+    config = {"SQLALCHEMY_DATABASE_URI": role + query, "BUQUET_URL": "memory:"}
+    with ExitStack() as stack:
+        site = Site(stack, config)
+        site.leave_rows(1)
+
+        forwarded = site.forward()
+        command(site.app, "sweep")
+        report = command(site.app, "doctor")
+
+    assert (forwarded, logged(caplog, "ERROR")) == (1, [])
+    assert "No refused or overdue rows" in report
+    assert len(tenant_site.rows()) == 1
+
+
+@ON_POSTGRES
+@pytest.mark.parametrize("way", ["connection", "search_path", "engine", "listener"])
+def test_a_tenants_row_is_an_error_even_if_the_url_sets_the_search_path(
+    tenant_site, database, caplog, way
+):
+    site = tenant_site
+    url = f"{database}?options=-csearch_path%3Dpublic"
+    site.engine = sa.create_engine(url, poolclass=sa.pool.NullPool)
+
+    with site.store_down():
+        commit_as_tenant(site, way)
+
+    [error] = logged(caplog, "ERROR")
+    assert SHARED_SCHEMA in error
 
 
 @ON_POSTGRES
