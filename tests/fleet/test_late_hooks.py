@@ -1,6 +1,7 @@
 """A quick task's hooks and log line don't wait for the slow tasks that follow it."""
 
 import logging
+from unittest import mock
 
 import pytest
 
@@ -61,6 +62,42 @@ def test_one_thread_reports_a_failure_before_its_next_task():
         fleet.run(3)
 
     assert hooked_ids == [task_id]
+
+
+def test_one_thread_writes_a_backlog_of_failures_together():
+    def fail(seconds, context):
+        fleet.handle(seconds, context)
+        raise PermanentError("no such user")
+
+    with new_fleet(1, "sqlite") as fleet:
+        fleet.handler = fail
+        for _ in range(300):
+            fleet.submit(QUICK)
+
+        fleet.start(threads=1)
+        store = fleet.workers[0].queue.store
+        with mock.patch.object(store, "commit_many", wraps=store.commit_many) as commit_many:
+            fleet.finish()
+
+    assert 0 < commit_many.call_count < 30
+
+
+def test_one_thread_reports_a_later_failure_before_its_next_task_too():
+    with new_fleet(1, "sqlite") as fleet:
+        hooked_ids = []
+        first_id = start_backlog_that_turns_slow(fleet, fails=True, threads=1)
+        fleet.workers[0].on_failed(lambda task: hooked_ids.append(task.id))
+        fleet.run(11 * SLOW)
+        fleet.queue.pause()
+        for _ in range(100):
+            fleet.submit(QUICK)
+        later_id = fleet.submit(None)
+        fleet.submit(SLOW)
+
+        fleet.queue.resume()
+        fleet.run(10)
+
+    assert hooked_ids == [first_id, later_id]
 
 
 def test_with_one_thread_no_hook_runs_beside_a_handler():
