@@ -39,7 +39,7 @@ class Mechanism:
     """Replacements by their paths in `buquet.worker`, as for a planted `Fault`: the new value of a
     constant, or a function that is called with the original and then the arguments."""
     profile: str | None = None
-    """The latencies of the store, if the workload needs the real `S3Store`."""
+    """The latencies of the store, if the workload needs the real `S3Store` or a database."""
 
     def run(self, settings: Settings, seed: int, *, is_on: bool) -> list[Result]:
         """Run the workload, with the mechanism or without it."""
@@ -196,6 +196,12 @@ MECHANISMS = (
         "prefetch",
         workloads.batches_of_short_tasks,
         {"scheduler.limits.rules.Rules.prefetch_count": returns(0)},
+    ),
+    Mechanism(
+        "read-ahead",
+        workloads.backlog_with_near_deadlines,
+        {"scheduler.choosing.read_ahead.ReadAhead.begin": returns([])},
+        profile="postgres-far",
     ),
     # --- memory
     Mechanism(

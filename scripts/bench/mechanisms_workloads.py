@@ -376,6 +376,16 @@ def batches_of_short_tasks(fleet: Fleet, settings: Settings) -> list[Result]:
     return [_price(fleet, fleet.ended), Result("time", "s", fleet.engine.time - started_at)]
 
 
+def backlog_with_near_deadlines(fleet: Fleet, settings: Settings) -> list[Result]:
+    """A worker runs 2,000 empty single tasks with a `ttl` of a minute."""
+    for _ in range(settings.sized(2000)):
+        fleet.submit(0, ttl=60)
+    started_at = fleet.engine.time
+    fleet.start()
+    fleet.finish()
+    return [Result("time", "s", fleet.engine.time - started_at)]
+
+
 # --- expiry
 
 

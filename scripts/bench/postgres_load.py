@@ -50,6 +50,7 @@ LOADS = {
 }
 EXTRA_LOADS = {
     "backlog-deadlines": Load(ttl=120),
+    "backlog-deadlines-2ms": Load(ttl=120, round_trip_ms=2),
     "backlog-deadlines-far": Load(ttl=120, round_trip_ms=10),
     "backlog-pgbouncer": Load(has_pooler=True),
 }

@@ -18,7 +18,7 @@ class Exposure:
         self.longest_result_delay = 0
         self._fleet = fleet
         self._hook_seconds = hook_seconds
-        self._claimed_ids = set()
+        self.claimed_ids = set()
         self._started_ids = set()
         self._returned_at = {}
         self._put = fleet.bucket.put
@@ -42,16 +42,16 @@ class Exposure:
         if key.startswith(keys.BATCHES) and isinstance(answer, str):
             for task in decode_batch(body, key).tasks:
                 self._note_stored(task)
-            self.most_claimed = max(self.most_claimed, len(self._claimed_ids))
-            unfinished_count = len(self._claimed_ids) - len(self._returned_at)
+            self.most_claimed = max(self.most_claimed, len(self.claimed_ids))
+            unfinished_count = len(self.claimed_ids) - len(self._returned_at)
             self.most_unfinished = max(self.most_unfinished, unfinished_count)
         return answer
 
     def _note_stored(self, task):
         if task.status is TaskStatus.RUNNING:
-            self._claimed_ids.add(task.id)
+            self.claimed_ids.add(task.id)
             return
-        self._claimed_ids.discard(task.id)
+        self.claimed_ids.discard(task.id)
         if task.id in self._returned_at:
             delay = self._fleet.engine.time - self._returned_at.pop(task.id)
             self.longest_result_delay = max(self.longest_result_delay, delay)

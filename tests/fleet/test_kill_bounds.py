@@ -67,6 +67,39 @@ def test_bounds_hold_while_some_requests_are_slow(fleet, ttl, delayed, repeated)
     assert exposure.most_repeated_or_skipped <= repeated
 
 
+@with_and_without_slow_hook
+@pytest.mark.parametrize("change", ["cancel", "add dependent"])
+def test_results_that_lose_races_add_at_most_sixteen_urgent_tasks(fleet, change, hook_seconds):
+    submit_backlog(fleet, 300, ttl=100)
+    exposure = Exposure(fleet, hook_seconds=hook_seconds)
+    while fleet.ended < 100:
+        fleet.run(0.01)
+
+    for _ in range(40):
+        for task_id in sorted(exposure.claimed_ids):
+            if change == "cancel":
+                fleet.queue.cancel(task_id)
+            else:
+                fleet.queue.submit("other", 0, depends_on=[task_id])
+        fleet.run(0.005)
+    fleet.run(30)
+
+    assert fleet.queue.stats().running == 0
+    assert 16 < exposure.most_claimed <= 32
+    assert exposure.most_repeated_or_skipped <= 32 + 16
+
+
+@pytest.mark.parametrize("hook_seconds", [0.02, 0.2])
+def test_slow_hooks_of_urgent_tasks_do_not_pile_up(fleet, hook_seconds):
+    submit_backlog(fleet, 200, ttl=100)
+
+    exposure = Exposure(fleet, hook_seconds=hook_seconds)
+    fleet.finish()
+
+    assert exposure.most_claimed <= 16
+    assert exposure.most_repeated_or_skipped <= 32
+
+
 def test_urgent_tasks_are_read_once_and_share_their_requests(fleet):
     submit_backlog(fleet, 300, ttl=60)
 
@@ -180,6 +213,20 @@ def test_kill_harms_at_most_65_other_tasks_per_thread(profile, batch_size, secon
             lambda room, *arguments, **options: room(*arguments, **options) and math.inf,
             test_postgres_worker_holds_two_urgent_tasks_per_thread,
             batch_size=100,
+        ),
+        caught(
+            "results that have lost a race no longer count",
+            f"{BOUNDS}.ClaimBounds.add_again",
+            skip,
+            test_results_that_lose_races_add_at_most_sixteen_urgent_tasks,
+            change="add dependent",
+        ),
+        caught(
+            "results are replaced beyond the bound",
+            f"{BOUNDS}.ClaimBounds.is_exceeded",
+            returns(False),
+            test_results_that_lose_races_add_at_most_sixteen_urgent_tasks,
+            change="add dependent",
         ),
         caught(
             "any number of results wait for their write",

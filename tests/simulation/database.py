@@ -1,18 +1,20 @@
-"""A store like PostgreSQL behind the simulated network, and the rule `group`."""
+"""A store like PostgreSQL behind the simulated network, and the rules `group` and `bound`."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from functools import cache
+from functools import cache, partial
 from typing import Any
 
+from buquet import Task, TaskStatus
+from buquet.core.keys import batch_key
 from buquet.errors import StoreError, StoreRefused, StoreUnclear
 from buquet.store import Change, Conflict, groups
 from buquet.store.journal import JOURNAL
 from tests.simulation.network import SimStore
 from tests.simulation.notifications import Channel, garble
 from tests.simulation.transactions import Transactions
-from tests.simulation.witness import report
+from tests.simulation.witness import Violation, report
 
 
 class GroupRefused(StoreRefused):
@@ -26,6 +28,8 @@ class DatabaseStore(Transactions, SimStore):
         self._add_abilities(self.server, channel, self.process)
         self._etags: dict[Change, set[str]] = {}
         """The etags of the changes that have taken effect."""
+        self._raced_claims: set[tuple[str, str | None]] = set()
+        """The task ids and lease ids of the claims whose batches have lost a race."""
 
     def deliveries(self, keys: list[str]) -> list[tuple[float, list[str]]]:
         """Return what this process receives of a notification, as in `Channel.deliveries`."""
@@ -67,12 +71,39 @@ class DatabaseStore(Transactions, SimStore):
             for key in change.drop:
                 self.server.droppers[key].append(self.process)
         # Unlike an HTTP client, a database connection never repeats a request by itself.
-        execute_once = cache(execute)
+        execute_once = cache(partial(self._execute_within_bound, changes, execute))
         if len(changes) > 1:
             return self._send_several(changes, execute_once)
         if changes[0].is_conditional:
             return self._call("put", changes[0].key, execute_once, is_write=True)
         return self._sent_again(changes[0].key, execute)
+
+    def _execute_within_bound(self, changes: Sequence[Change], execute: Callable[[], Any]) -> Any:
+        """Check how many tasks with near deadlines a kill after this transaction would cost."""
+        answers = execute()
+        record = self.server.records.get(self.process.name)
+        if record is None or self.has_had_trouble:
+            return answers
+        lease = record.lease_expires_at - record.heartbeat_at
+        urgent = [
+            task
+            for task in self._claimed_tasks()
+            if task.expires_at and task.expires_at - task.started_at < 1.5 * lease
+        ]
+        lost_keys = {each.key for each in changes if each not in self._etags}
+        self._raced_claims |= {
+            (task.id, task.lease_id) for task in urgent if batch_key(task.batch_id) in lost_keys
+        }
+        raced_count = sum((task.id, task.lease_id) in self._raced_claims for task in urgent)
+        bound = 2 * record.threads
+        self.server.counts["claims beyond the bound"] += len(urgent) > bound
+        if len(urgent) > bound + min(raced_count, bound):
+            raise Violation(f"bound: {record.id} holds {len(urgent)} tasks with near deadlines")
+        return answers
+
+    def _claimed_tasks(self) -> list[Task]:
+        running = (task for task in self.server.tasks() if task.status is TaskStatus.RUNNING)
+        return [task for task in running if task.worker_id == self.process.name]
 
     def _check_group(self, changes: Sequence[Change]) -> None:
         keys = [key for change in changes for key in {change.key, *change.add, *change.drop}]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from random import Random
+from typing import Any
 
 from attrs import evolve
 
@@ -19,7 +20,10 @@ def make(seed: int) -> Plan:
     """Draw backlogs of short tasks, or a plan of another family."""
     chance = Random(f"groups {seed}")
     is_aimed = chance.random() < 0.5
-    base = _backlogs(seed, chance) if is_aimed else chance.choice(OTHER_FAMILIES).make(seed)
+    if seed % 4 == 3:
+        base = _urgent_backlog(seed, chance)
+    else:
+        base = _backlogs(seed, chance) if is_aimed else chance.choice(OTHER_FAMILIES).make(seed)
     trouble = chance.choice([0, 0.3, 1])
     fates = [
         Fate(worker.name, call, kind, round(chance.uniform(0, 3), 3), "notification")
@@ -68,6 +72,54 @@ def _backlogs(seed: int, chance: Random) -> Plan:
         tuple(fate for worker in workers for fate in _group_fates(chance, worker)),
         calm_at=40.0,
         constants={"group size": chance.choice([3, 100])},
+    )
+
+
+def _urgent_backlog(seed: int, chance: Random) -> Plan:
+    """Workers read such tasks ahead, while others cancel them, replace them or add dependents."""
+
+    def submit(at: float, **options: Any) -> Act:
+        ending = chance.choice([*["ok"] * 12, "retry", "fail"])
+        script = ((ending, chance.choice([0.0, 0.0, 0.002, 0.03])),)
+        key = chance.choice([None, None, None, *"abc"])
+        unique = {"key": key, "on_conflict": "replace"} if key and not options else {}
+        return Act(
+            at, "submit", (script,), ttl=chance.choice([12.0] * 7 + [5.0]), **unique, **options
+        )
+
+    def change(at: float) -> Act:
+        # Tasks become known in about the order in which they run.
+        which = round((at - 3) * chance.uniform(20, 60))
+        dependent = submit(at, needs=tuple(range(which, which + 12, 2)))
+        cancel = Act(at, chance.choice(["cancel", "cancel_many"]), which=which)
+        return chance.choice([cancel, dependent, submit(at)])
+
+    producers = [
+        Actor(f"producer-{n}", "producer", acts=tuple(map(submit, [0.0] * 16))) for n in range(4)
+    ]
+    operators = [
+        Actor(f"operator-{n}", "operator", acts=tuple(change(3.2 + at / 5) for at in range(8)))
+        for n in range(3)
+    ]
+    workers = [
+        Actor(
+            f"worker-{n}",
+            "worker",
+            begins=round(chance.uniform(3, 3.2), 2),
+            stops=chance.choice([None, None, None, round(chance.uniform(3.5, 5), 2)]),
+            threads=chance.choice([2, 3, 4]),
+            roster=chance.choice(["true", "nobody"]),
+            **draw_clock(chance),
+        )
+        for n in range(chance.choice([1, 1, 2]))
+    ]
+    troubled = [worker for worker in workers if chance.random() < 0.5]
+    return Plan(
+        seed,
+        (*producers, *workers, *operators),
+        tuple(fate for worker in troubled for fate in _group_fates(chance, worker)),
+        calm_at=40.0,
+        constants={"group size": chance.choice([3, 100, 100])},
     )
 
 

@@ -10,7 +10,7 @@ from attrs import define, field
 
 from buquet import StoreError, TaskStatus, Worker
 from buquet.store import Change, Conflict, MemoryStore
-from buquet.worker.claim.write import write_waiting_results
+from buquet.worker.claim.results import write_waiting_results
 from buquet.worker.jobs import Claim
 from buquet.worker.messages import Candidate
 from buquet.worker.run.run import Run

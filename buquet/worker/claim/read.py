@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from datetime import datetime
 
 from buquet.core import index, timing
 from buquet.core.keys import Entry
-from buquet.core.model import Batch, TaskStatus
+from buquet.core.model import Batch, Task, TaskStatus
 from buquet.errors import BuquetError, StoreUnavailable
 from buquet.ledger.compare_and_set import Lost
 from buquet.ledger.reader import SINGLE_BATCH_ERRORS, Loaded
@@ -32,38 +33,78 @@ def read_and_claim(context: ClaimContext, first: Candidate) -> None:
 
     If the store groups its commits, similar one-task batches are read and claimed along with it.
     """
+    with context.dispatcher.scheduling() as scheduler:
+        candidates = [first, *scheduler.reads.begin_similar(first)]
+        is_alone = not scheduler.has_peers()
+        copies = scheduler.read_ahead.take_copies(candidates) if scheduler.read_ahead else {}
+    claim_group(context, candidates, copies, is_alone=is_alone)
+
+
+def claim_group(
+    context: ClaimContext,
+    candidates: Sequence[Candidate],
+    copies: Mapping[str, Loaded],
+    *,
+    is_alone: bool = False,
+    results: Sequence[Write] = (),
+) -> None:
+    """Claim tasks in the candidates' batches, and write `results` in the same group.
+
+    The batches are read first, unless `copies` has them, by the keys of their entries.
+    """
     dispatcher = context.dispatcher
     clock = context.ledger.store.clock
     begun_at = clock.monotonic()
-    candidates = [first]
+    is_cut_short_by_bound = dispatcher.is_full
     won: Sequence[Candidate] = ()
     try:
-        with dispatcher.scheduling() as scheduler:
-            candidates += scheduler.reads.begin_similar(first)
-            is_alone = not scheduler.has_peers()
-        won = _claim_tasks(context, _read_claimable_batches(context, candidates, is_alone=is_alone))
+        found = _read_claimable_batches(context, candidates, copies, is_alone=is_alone)
+        won = _claim_tasks(context, found, results, is_read_ahead=bool(copies))
     finally:
         seconds = clock.monotonic() - begun_at
         with dispatcher.scheduling() as scheduler:
             if not won:
-                scheduler.claim_margin.note_wasted_read(first, seconds)
+                scheduler.claim_margin.note_wasted_read(candidates[0], seconds)
             if scheduler.reads.end(candidates, won):
                 dispatcher.timer.wake()
     report_latency(context, seconds, has_won=bool(won))
+    if won and is_cut_short_by_bound and context.abilities.bulk_reads:
+        tasks = (task for _, held in found for task in held.batch.tasks)
+        _read_ahead(context, context.abilities.bulk_reads, tasks)
+
+
+def _read_ahead(context: ClaimContext, bulk_reads: BulkReads, claimed: Iterable[Task]) -> None:
+    """Read the batches that come next, while other threads run the tasks that were just claimed."""
+    with context.dispatcher.scheduling() as scheduler:
+        read_ahead = scheduler.read_ahead
+        entries = [each.entry for each in read_ahead.begin(claimed)] if read_ahead else []
+    if not (read_ahead and entries):
+        return
+    copies = {}
+    with suppress(BuquetError):  # the read in their turn reports it
+        results = zip(entries, context.ledger.read_group(bulk_reads, entries), strict=False)
+        copies = {entry.key: result for entry, result in results if isinstance(result, Loaded)}
+    with context.dispatcher.scheduling():
+        read_ahead.end(copies)
 
 
 def _read_claimable_batches(
-    context: ClaimContext, candidates: Sequence[Candidate], *, is_alone: bool
+    context: ClaimContext,
+    candidates: Sequence[Candidate],
+    copies: Mapping[str, Loaded],
+    *,
+    is_alone: bool,
 ) -> list[tuple[Candidate, ClaimedBatch]]:
     """Read the candidates' batches, and return a `ClaimedBatch` for each that is worth a claim.
 
     The other candidates go back to the scheduler, unless their entries are stale.
     """
     now = context.ledger.now()
-    loaded_by_key: dict[str, Loaded] = {}
-    if len(candidates) > 1 and context.abilities.bulk_reads:
+    loaded_by_key = copies
+    needs_group_read = len(candidates) > 1 and not copies
+    if needs_group_read and context.abilities.bulk_reads:
         candidates, loaded_by_key = _read_group(context, context.abilities.bulk_reads, candidates)
-    elif len(candidates) > 1:
+    elif needs_group_read:
         unread = ((each.entry, each.modified) for each in candidates if each.is_unread)
         loaded_by_key = context.ledger.read_first_entries(unread, optimistic=is_alone)
     found = []
@@ -108,11 +149,16 @@ def _read_group(
 
 
 def _claim_tasks(
-    context: ClaimContext, found: Sequence[tuple[Candidate, ClaimedBatch]]
+    context: ClaimContext,
+    found: Sequence[tuple[Candidate, ClaimedBatch]],
+    results: Sequence[Write],
+    *,
+    is_read_ahead: bool,
 ) -> list[Candidate]:
     """Claim tasks in the batches of `found`. Return the candidates in which that succeeded."""
-    writes = [Write(held, is_for_claiming=True) for _, held in found]
-    write_group(context, writes)
+    writes = [Write(held, is_for_claiming=True, is_read_ahead=is_read_ahead) for _, held in found]
+    # If the store splits the group, the results must arrive before their replacements.
+    write_group(context, [*results, *writes])
     won = []
     for (candidate, _), write in zip(found, writes, strict=True):
         claimers = {task.worker_id for task in write.held.batch.tasks if task.worker_id}

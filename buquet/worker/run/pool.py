@@ -19,7 +19,7 @@ from buquet.handlers.hooks import TaskHooks
 from buquet.worker.claim.claimed_batch import ClaimContext
 from buquet.worker.claim.claims import Claims
 from buquet.worker.claim.read import read_and_claim
-from buquet.worker.claim.write import write_waiting_results
+from buquet.worker.claim.results import write_waiting_results
 from buquet.worker.dispatcher import Chore, Job
 from buquet.worker.execute.isolation.children import ChildPool
 from buquet.worker.execute.processes import exit_if_forked

@@ -2,6 +2,9 @@
 
 import math
 
+from attrs import evolve
+
+from buquet.core.keys import batch_key
 from buquet.errors import StoreUnavailable, StoreUnclear
 from buquet.store import Conflict
 from tests.simulation.faults.planting import Catalog, returns
@@ -53,3 +56,17 @@ def _(send, groups, group):
     if len(group) > 1 and Conflict() in answers:
         groups._store.delete(key for change in group for key in change.drop)
     return answers
+
+
+@wrap("bound", "replacements go before their results", "ledger.ledger.Ledger.commit_many")
+def _(commit_many, ledger, changes):
+    return commit_many(ledger, changes[::-1])[::-1]
+
+
+@wrap("G4|index", "a claim from a copy is unconditional", "worker.claim.write._commit_arguments")
+def _(commit_arguments, draft):
+    loaded, *rest = commit_arguments(draft)
+    if draft.write.is_read_ahead:
+        stored = draft.write.held._context.ledger.store.server.get(batch_key(loaded.batch.id))
+        loaded = evolve(loaded, etag=stored.etag if stored else None)
+    return loaded, *rest

@@ -13,8 +13,9 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Callable, Sequence
-from heapq import heapify, heappop, heappush
+from collections.abc import Callable, Iterator, Sequence
+from heapq import heapify, heappop, heappush, merge
+from itertools import islice
 from typing import NamedTuple
 from zlib import crc32
 
@@ -118,6 +119,22 @@ class ReadyQueue:
         if item and item.candidate.entry.priority == priority:
             return item.candidate
         return None
+
+    def upcoming(self, count: int) -> Iterator[Candidate]:
+        """Yield about `count` candidates that go first by deadline, by age, and by tenant."""
+        for heaps in (self._heaps_at_risk, self._heaps_by_age):
+            lanes = [self._in_order(heap) for lane, heap in heaps.items() if not lane.is_restricted]
+            yield from (item.candidate for item in islice(merge(*lanes), count))
+        tenants = self._round_robin.next_heaps(count)
+        for heap in tenants:
+            yield from (it.candidate for it in islice(self._in_order(heap), count // len(tenants)))
+
+    def _in_order(self, heap: list[HeapItem]) -> Iterator[HeapItem]:
+        remaining = heap.copy()
+        while remaining:
+            item = heappop(remaining)
+            if not self._is_outdated(item):
+                yield item
 
     def first_late(self) -> Candidate | None:
         """Return a candidate with a task to expire."""

@@ -15,7 +15,7 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator
-from heapq import heappop, heappush
+from heapq import heappop, heappush, nsmallest
 from typing import NamedTuple
 
 from attrs import define, field
@@ -155,6 +155,11 @@ class RoundRobin:
     def next_batches(self) -> Iterator[Candidate]:
         """Yield each tenant's first candidate in each of its lanes."""
         return (place.item.candidate for place in self._places.values())
+
+    def next_heaps(self, count: int) -> list[list[HeapItem]]:
+        """Return the heaps of batches of the `count` tenants whose turns come first."""
+        keys = nsmallest(count, self._places, key=self._places.__getitem__)
+        return [self.heaps[tenant][lane] for lane, tenant in keys]
 
     def heads(self) -> list[Candidate]:
         """Return the next batch of the first tenant in each heap of tenants."""

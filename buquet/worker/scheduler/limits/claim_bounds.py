@@ -7,7 +7,8 @@ and tasks whose results weren't written run again. So a task counts until its re
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 
 from attrs import define, field
 
@@ -46,9 +47,24 @@ class ClaimBounds:
         if task_count == 1:
             room = 2 * self._max_started - len(self._single - ending_keys)
         if self._is_urgent(deadline):
-            bound = URGENT_CLAIMS_PER_THREAD * self._load.threads
-            room = min(room, bound - len(self._urgent - ending_keys))
+            room = min(room, self.max_urgent - len(self._urgent - ending_keys))
         return max(room, 0)
+
+    @property
+    def max_urgent(self) -> int:
+        """How many tasks with near deadlines may be claimed."""
+        return URGENT_CLAIMS_PER_THREAD * self._load.threads
+
+    @property
+    def is_full(self) -> bool:
+        """Whether some are claimed, and any room for more is needed by the batches being read."""
+        count = len(self._urgent)
+        return count > 0 and count + len(self._load.batches_being_read) >= self.max_urgent
+
+    @property
+    def is_exceeded(self) -> bool:
+        """Whether too many are claimed, as when results have lost races and were replaced."""
+        return len(self._urgent) > self.max_urgent
 
     def allows_start(self) -> bool:
         """Return whether a claimed task may start before more results are written."""
@@ -66,6 +82,24 @@ class ClaimBounds:
         if len(tasks) == 1:
             self._single |= _keys(tasks)
         self._urgent |= _keys(task for task in tasks if self._is_urgent(deadline_of(task)))
+
+    @contextmanager
+    def replacing(self, ending: Iterable[Claim]) -> Iterator[None]:
+        """Give the tasks that the block adds the room of claims that the same write ends."""
+        # Beyond the bound, each further lost race would add to the excess.
+        keys = set() if self.is_exceeded else _keys(claim.task for claim in ending)
+        before = [(each, len(each), sorted(each & keys)) for each in (self._urgent, self._single)]
+        self._urgent -= keys
+        self._single -= keys
+        yield
+        # No count may fall yet, or another thread's claims could arrive before this write.
+        for counted, size, ended in before:
+            counted.update(ended[: max(size - len(counted), 0)])
+
+    def add_again(self, claims: Iterable[Claim]) -> None:
+        """Count claims whose results weren't written, although their room was given away."""
+        for claim in claims:
+            self.add([claim.task])
 
     def note_start(self, task: Task) -> None:
         """Record that a thread has taken a claimed task."""

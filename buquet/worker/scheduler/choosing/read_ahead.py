@@ -1,0 +1,140 @@
+"""Reads batches before their turn, so that the write of some results can claim their replacements.
+
+`ClaimBounds` allows only a few claims of tasks with near deadlines. Without read-ahead, each few
+would take three round trips in a row: the read, the claim and the results.
+
+A batch that was read ahead isn't claimed, and stays in the ready queue. Its copy therefore changes
+neither the order nor the cost of a kill. If the copy is outdated, its claim loses a race.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import NamedTuple
+
+from attrs import define, field
+
+from buquet.core.model import Task
+from buquet.ledger.reader import Loaded
+from buquet.worker.jobs import Claim
+from buquet.worker.messages import REREAD_PAUSE_SECONDS, Candidate
+from buquet.worker.scheduler.backlog.ready_queue import ReadyQueue
+from buquet.worker.scheduler.choosing.order import Order
+from buquet.worker.scheduler.choosing.reads import Reads
+from buquet.worker.scheduler.limits.claim_bounds import ClaimBounds
+from buquet.worker.scheduler.limits.rules import Rules
+from buquet.worker.scheduler.load import Load
+
+MAX_COPIES_PER_THREAD = 16
+"""That lasts for eight round trips, so the next read has ended before the copies run out."""
+
+
+class _Copy(NamedTuple):
+    candidate: Candidate
+    expires_at: float
+    loaded: Loaded | None = None
+    """None during the read, or if it has failed."""
+
+
+@define(eq=False)
+class ReadAhead:
+    """Copies of the one-task batches that probably come next, by the keys of their entries."""
+
+    _load: Load
+    _order: Order
+    _queue: ReadyQueue
+    _rules: Rules
+    _reads: Reads
+    _bounds: ClaimBounds
+    _copies: dict[str, _Copy] = field(factory=dict, init=False)
+    _uses_until_read: int = field(default=0, init=False)
+    _is_reading: bool = field(default=False, init=False)
+
+    def begin(self, claimed: Iterable[Task]) -> list[Candidate]:
+        """Return the batches to read after a claim that has reached the bound, and before `end`.
+
+        There are none unless the copies are running low.
+        """
+        if all(map(self._rules.needs_free_thread, claimed)):  # the next tasks probably do too
+            return []
+        first = self._order.first()
+        if self._is_reading or first is None or not self._is_quick(first):
+            return []
+        if self._uses_until_read > 0 and self._copy_of(first):
+            return []
+        most = MAX_COPIES_PER_THREAD * self._load.threads
+        count = min(self._rules.prefetch_count(first.kind), most)
+        upcoming = {each.entry.key: each for each in (first, *self._queue.upcoming(count))}
+        expires_at = self._rules.monotonic + REREAD_PAUSE_SECONDS
+        unread = []
+        copies = {}
+        for key, batch in upcoming.items():
+            if copy := self._copy_of(batch):
+                copies[key] = copy
+            elif self._is_quick(batch):
+                copies[key] = _Copy(batch, expires_at)
+                unread.append(batch)
+        self._copies = copies
+        self._uses_until_read = count // 2
+        self._is_reading = bool(unread)
+        return unread
+
+    def end(self, loaded_by_key: Mapping[str, Loaded]) -> None:
+        """Keep the batches that the read has returned."""
+        self._is_reading = False
+        for key, loaded in loaded_by_key.items():
+            self._copies[key] = self._copies[key]._replace(loaded=loaded)
+
+    def has_replacement(self) -> bool:
+        """Return whether the write of some results could claim the next batch."""
+        first = self._order.first()
+        return bool(first and self._may_use_copies() and self._usable_copy(first))
+
+    def begin_replacements(self, ending: Collection[Claim]) -> list[Candidate]:
+        """Begin with the next batches that have copies, for a write that ends other claims."""
+        if self._bounds.is_exceeded or not self._may_use_copies():
+            return []
+        room = int(self._bounds.room(deadline=0, task_count=1, ending=ending))
+        # Batches that are being read may need any room that was free already.
+        count = max(min(room, len(ending)), room - len(self._load.batches_being_read))
+        batches: list[Candidate] = []
+        while len(batches) < count and (batch := self._order.first()) and self._usable_copy(batch):
+            self._reads.begin(batch, joins_group=bool(batches))
+            batches.append(batch)
+        return batches
+
+    def take_copies(self, batches: Sequence[Candidate]) -> dict[str, Loaded]:
+        """Return a group's copies by key, or none at all if any of its batches needs a read."""
+        if not self._may_use_copies():
+            return {}
+        copies = {each.entry.key: copy for each in batches if (copy := self._usable_copy(each))}
+        if len(copies) < len(batches):
+            return {}
+        self._uses_until_read -= len(copies)
+        return copies
+
+    def _may_use_copies(self) -> bool:
+        # Claims from copies would take the threads that a slower batch needs after its read.
+        being_read = self._load.batches_being_read.values()
+        return bool(self._copies) and all(map(self._is_quick, being_read))
+
+    def _is_quick(self, batch: Candidate) -> bool:
+        """Return whether a batch's task could be prefetched even behind all urgent claims."""
+        is_short = self._rules.prefetch_count(batch.kind) >= self._bounds.max_urgent
+        return is_short and self._reads.may_read_ahead(batch)
+
+    def _copy_of(self, batch: Candidate) -> _Copy | None:
+        copy = self._copies.get(batch.entry.key)
+        # Any other read or write of the batch gives it a new candidate.
+        is_current = copy and copy.candidate is batch and self._rules.monotonic < copy.expires_at
+        return copy if is_current else None
+
+    def _usable_copy(self, batch: Candidate) -> Loaded | None:
+        copy = self._copy_of(batch)
+        if not (copy and copy.loaded and self._is_quick(batch)):
+            return None
+        if self._order.is_reading_higher_priority(batch.entry.priority):
+            return None
+        # Without the read's round trip, few threads would be free yet, so the group would split up.
+        needs_free_thread = any(map(self._rules.needs_free_thread, copy.loaded.batch.active))
+        return None if needs_free_thread else copy.loaded
