@@ -27,5 +27,5 @@ def test_room_of_results_stays_taken_until_their_write_arrives(replacement_count
             bounds.add([queue.submit("job", ttl=replacement_ttl)])
 
     assert bounds.room(now, task_count=1) == 0
-    assert bounds.room(math.inf, task_count=1) == room_for_others
+    assert bounds.room(math.inf, task_count=1) == room_for_others - replacement_count
     assert bounds.room(now, task_count=1, ending=claims[2:]) == 2

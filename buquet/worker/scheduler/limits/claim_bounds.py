@@ -85,16 +85,15 @@ class ClaimBounds:
 
     @contextmanager
     def replacing(self, ending: Iterable[Claim]) -> Iterator[None]:
-        """Give the tasks that the block adds the room of claims that the same write ends."""
+        """Give the tasks that the block adds the urgent room of claims that the same write ends."""
+        size = len(self._urgent)
         # Beyond the bound, each further lost race would add to the excess.
-        keys = set() if self.is_exceeded else _keys(claim.task for claim in ending)
-        before = [(each, len(each), sorted(each & keys)) for each in (self._urgent, self._single)]
-        self._urgent -= keys
-        self._single -= keys
+        ended = set() if self.is_exceeded else _keys(claim.task for claim in ending) & self._urgent
+        self._urgent -= ended
         yield
-        # No count may fall yet, or another thread's claims could arrive before this write.
-        for counted, size, ended in before:
-            counted.update(ended[: max(size - len(counted), 0)])
+        # The count may not fall yet, or another thread's claims could arrive before this write.
+        unused_count = max(size - len(self._urgent), 0)
+        self._urgent.update(sorted(ended)[:unused_count])
 
     def add_again(self, claims: Iterable[Claim]) -> None:
         """Count claims whose results weren't written, although their room was given away."""
