@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, suppress
-from contextvars import Context, copy_context
+from contextvars import Context, ContextVar, copy_context
 from functools import partial
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
@@ -20,6 +20,9 @@ from weakref import WeakKeyDictionary
 from buquet.concurrency.shield import InterruptibleLock
 
 T = TypeVar("T")
+
+is_worker_thread = ContextVar("buquet_worker_thread", default=False)
+"""Whether this thread belongs to a worker."""
 
 _turns: WeakKeyDictionary[object, dict[tuple[int, type], threading.RLock]] = WeakKeyDictionary()
 """Each owner's lock, by process and type of lock: a forked child lacks its parent's threads."""

@@ -21,7 +21,7 @@ from attrs import define, evolve
 from buquet.clock import Clock
 from buquet.concurrency.fan_out import current_hook_block
 from buquet.concurrency.fork import Forkable, watch_forks
-from buquet.concurrency.threads import THREADS_INHERIT_CONTEXT, take_each
+from buquet.concurrency.threads import THREADS_INHERIT_CONTEXT, is_worker_thread, take_each
 from buquet.concurrency.user_code import flush_output, own_context
 from buquet.core import payload
 from buquet.core.model import PAYLOAD_FIELDS, Task, changed, unread_payloads
@@ -93,26 +93,24 @@ class HookCallers(NamedTuple):
 submit_scope: ContextVar[SubmitScope | None] = ContextVar("buquet_loop", default=None)
 """The drain or immediate-mode loop that will run the tasks submitted in this context."""
 
-_is_worker_thread = ContextVar("buquet_worker_thread", default=False)
-
 _is_in_hook = ContextVar("buquet_in_hook", default=False)
 
 
 @contextmanager
 def as_worker_thread() -> Iterator[None]:
     """Note that this thread belongs to a worker within the block."""
-    token = _is_worker_thread.set(True)
+    token = is_worker_thread.set(True)
     try:
         yield
     finally:
-        _is_worker_thread.reset(token)
+        is_worker_thread.reset(token)
 
 
 def has_caller() -> bool:
     """Return whether a task or a hook that starts now interrupts other code, such as a view."""
     if submit_scope.get():
         return True
-    return current_task.get() is None and not _is_worker_thread.get()
+    return current_task.get() is None and not is_worker_thread.get()
 
 
 def is_idle_worker_thread() -> bool:
@@ -122,7 +120,7 @@ def is_idle_worker_thread() -> bool:
 
 def is_in_handler_or_hook() -> bool:
     """Return whether the caller is code for which a stopping worker may have to wait."""
-    return current_task.get() is not None or _is_in_hook.get() or _is_worker_thread.get()
+    return current_task.get() is not None or _is_in_hook.get() or is_worker_thread.get()
 
 
 class HookBlock:

@@ -12,6 +12,7 @@ from typing import Any
 
 import psycopg
 
+from buquet.concurrency.threads import is_worker_thread
 from buquet.errors import StoreError, StoreUnavailable, StoreUnclear
 from buquet.store.abilities import Abilities, HasAbilities
 from buquet.store.base import PAGE, Change, Conflict, Listed, Stored
@@ -275,8 +276,9 @@ class PostgresStore(BucketStore, HasAbilities):
 
     def _fails_fast(self) -> bool:
         """Return whether to stop retrying read-only errors, which would tie up a web server."""
-        # A worker would use up its own retries sooner, and log more. Its submits are operations.
-        if self._has_worker and not is_in_operation():
+        # A handler would lose an attempt, and a worker or drain would give up on results sooner.
+        # The web server may share their store, but its submits are operations.
+        if is_worker_thread.get() or (self._has_worker and not is_in_operation()):
             return False
         seconds = self._read_only_errors.seconds(self.clock.monotonic())
         return seconds >= max(FAILOVER_SECONDS, self.give_up_after or 0)

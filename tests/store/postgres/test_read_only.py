@@ -6,6 +6,7 @@ import psycopg
 import pytest
 
 from buquet import StoreUnavailable, SubmitManyError, Worker, connect
+from buquet.events.hooks import as_worker_thread
 from buquet.store.patience import without_retries
 from buquet.testing import FakeClock
 from tests.support.helpers import wait_until
@@ -159,7 +160,14 @@ def test_another_database_keeps_its_retries(database, refused_queue, postgres):
             assert queue.submit("mail").status == "pending"
 
 
-def test_a_worker_keeps_retrying_results_but_not_submits(database, queue, caplog):
+def test_a_submit_in_a_workers_thread_keeps_its_retries(database, refused_queue):
+    database.turn_read_only(seconds=5)
+
+    with as_worker_thread():
+        assert refused_queue.submit("mail").status == "pending"
+
+
+def test_a_drain_keeps_retrying_results_but_not_submits(database, queue, caplog):
     worker = Worker(queue)
     submit_tries = []
 
