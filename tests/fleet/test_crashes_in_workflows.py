@@ -194,13 +194,13 @@ def test_sweeper_checks_a_batch_again_that_it_read_just_before_the_death():
         assert fleet.queue.get(dependent).status is TaskStatus.COMPLETED
 
 
-def count_visits_from_cron(fleet):
+def count_visits_from_cron(fleet, seconds=1):
     """Sweep in a new process, which remembers nothing, and return how many batches it read."""
     process = Process(fleet.engine, f"sweep-{fleet.engine.time}")
     sweeper = Sweeper(Queue(fleet.store_for(process), chance=random.Random(1)))
     reports = []
     fleet.engine.start(process, "main", lambda: reports.append(sweeper.sweep_once()))
-    fleet.run(1)
+    fleet.run(seconds)
     return reports[0].visited
 
 
@@ -217,6 +217,24 @@ def test_sweep_from_cron_checks_only_the_batches_that_predate_a_death():
 
         assert count_visits_from_cron(fleet) == 1
         assert not fleet.queue.get(dependent).is_waiting
+
+
+def test_checks_after_a_death_do_not_delay_a_sweeps_expiries():
+    with new_fleet() as fleet:
+        fleet.start(sweep_interval=None)
+        fleet.run(1)
+        dependency_id = fleet.submit(0, delay=3600)
+        for _ in range(200):
+            fleet.submit(0, depends_on=[dependency_id])
+        fleet.processes[0].die()
+        late_id = fleet.submit(0, "other", ttl=60)
+        fleet.run(70)
+        swept_at = fleet.engine.now()
+
+        assert count_visits_from_cron(fleet, seconds=10) > 200
+        late = fleet.queue.get(late_id)
+        assert late.status is TaskStatus.EXPIRED
+        assert 0 < (late.updated_at - swept_at).total_seconds() < 0.25
 
 
 def test_sweep_checks_a_batch_from_after_the_last_heartbeat_of_a_replaced_worker():
