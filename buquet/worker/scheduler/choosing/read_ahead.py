@@ -99,6 +99,8 @@ class ReadAhead:
         count = max(min(room, len(ending)), room - len(self._load.batches_being_read))
         batches: list[Candidate] = []
         while len(batches) < count and (batch := self._order.first()) and self._usable_copy(batch):
+            if len(batches) >= self._reads.max_group_size(batch.kind):
+                break
             self._reads.begin(batch, joins_group=bool(batches))
             batches.append(batch)
         return batches

@@ -92,6 +92,7 @@ class ClaimBounds:
         self._urgent -= ended
         yield
         # The count may not fall yet, or another thread's claims could arrive before this write.
+        # Any of the ending claims can hold the unused room, since they all end together.
         unused_count = max(size - len(self._urgent), 0)
         self._urgent.update(sorted(ended)[:unused_count])
 
