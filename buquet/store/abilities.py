@@ -25,6 +25,8 @@ class Abilities:
     """Starts listening for the keys in `Change.announce`."""
     list_until: Callable[[str, str, str, int], Sequence[Listed]] | None = None
     """Implements the function `list_until`, and takes its other arguments."""
+    max_connections: int | None = None
+    """How many connections the process has for all its requests, if that is limited."""
 
 
 NO_ABILITIES = Abilities()

@@ -234,6 +234,34 @@ def test_results_that_lose_races_hold_up_no_others(fleet):
     assert count_round_trips(fleet, 320) < 4 * 20
 
 
+def test_expiring_tasks_leaves_connections_to_those_that_are_in_time(fleet):
+    submit_backlog(fleet, 600, ttl=1)
+    fleet.run(2)
+    submit_backlog(fleet, 600, ttl=3)
+
+    fleet.start()
+    fleet.run(4)
+
+    assert fleet.ended == 600
+
+
+def test_few_free_threads_prefetch_few_tasks(fleet):
+    for _ in range(300):
+        fleet.submit(fleet.vary(0.05), ttl=100)
+    fleet.start(types=("work", "other"))
+    run_until(fleet, lambda: fleet.ended >= 50)
+    for _ in range(6):
+        fleet.submit(60, "other", priority=1, ttl=100)
+    fleet.run(2)
+
+    running_counts = []
+    for _ in range(40):
+        fleet.run(0.03)
+        running_counts.append(len(list(fleet.queue.list("running", task_type="work"))))
+
+    assert max(running_counts) < 16 - 6
+
+
 def test_failed_read_ahead_holds_up_no_task(fleet):
     fleet.database.fault = lambda request: "refuses" if request.key.count(" ") > 40 else None
     submit_backlog(fleet, 300)

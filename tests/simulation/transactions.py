@@ -28,6 +28,7 @@ class Transactions(HasAbilities):
             "bulk_reads": SimpleNamespace(read=self._read, search=self._search),
             "subscribe": partial(channel.subscribe, process),
             "list_until": self._list_until,
+            "max_connections": 4,
         }
         # An earlier commit may know fewer abilities. A new ability must be added above.
         names = fields_dict(Abilities).keys() - {"is_local"}

@@ -98,6 +98,7 @@ class PostgresStore(BucketStore, HasAbilities):
                 bulk_reads=PostgresBulkReads(self._request_if_table_exists),
                 subscribe=self._subscribe,
                 list_until=self._list_until,
+                max_connections=self._target.max_connections,
             )
 
     def create_client(self) -> Pool:

@@ -19,7 +19,7 @@ from buquet.core.records import WorkerRecord
 from buquet.errors import BuquetError
 from buquet.ledger.ledger import Ledger
 from buquet.ledger.reader import SINGLE_BATCH_ERRORS, ListedEntry, Loaded
-from buquet.store.abilities import abilities_of
+from buquet.store.abilities import Abilities, abilities_of
 from buquet.worker.dispatcher import Dispatcher
 from buquet.worker.run.hook_threads import HookThreads
 
@@ -37,6 +37,16 @@ FLEET_CACHE_SECONDS = 5.0
 
 MAX_DEADLINE_WAIT_SECONDS = 60.0
 """The longest wait for the next deadline, since the clock may be reset meanwhile."""
+
+
+def _count_expiry_threads(abilities: Abilities) -> int:
+    """Return how many batches a worker expires at a time.
+
+    With more threads than connections, each claim would wait behind them all. The tasks that are
+    still in time would then become late too.
+    """
+    threads = LOCAL_STORE_EXPIRY_THREADS if abilities.is_local else REMOTE_STORE_EXPIRY_THREADS
+    return min(threads, abilities.max_connections or threads)
 
 
 @define(eq=False)
@@ -82,11 +92,7 @@ class Expiry:
         store = self._ledger.store
         if any(each.entry.task_type not in self._record.task_types for each in late):
             self._read_fleet()
-        threads = (
-            LOCAL_STORE_EXPIRY_THREADS
-            if abilities_of(store).is_local
-            else REMOTE_STORE_EXPIRY_THREADS
-        )
+        threads = _count_expiry_threads(abilities_of(store))
         expire = partial(self._expire_in_window, len(late))
         results = act_on_each(expire, late, name="expiry", threads=threads)
         durations = [seconds for seconds in results if seconds is not None]
