@@ -96,6 +96,20 @@ def test_workers_rarely_race_for_a_live_peers_share(fleet):
     assert fleet.calls["refused"] < 0.25 * 800
 
 
+@pytest.mark.parametrize(("profile", "group_size"), [("postgres-far", 8), ("postgres", 16)])
+def test_only_a_distant_server_gets_half_of_the_bound_at_a_time(profile, group_size):
+    with new_fleet(1, profile) as fleet:
+        for _ in range(500):
+            fleet.submit(0.002, ttl=100)
+        fleet.start()
+        run_until(fleet, lambda: fleet.ended >= 160)
+        fleet.calls.clear()
+
+        count_round_trips(fleet, 320)
+
+    assert fleet.calls["put"] == pytest.approx(320 / group_size, rel=0.15)
+
+
 def test_groups_merge_again_after_slow_tasks_have_split_them(fleet):
     for number in range(700):
         fleet.submit(fleet.vary(0.1) if 40 < number < 200 and number % 20 == 0 else QUICK, ttl=100)

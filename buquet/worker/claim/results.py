@@ -7,6 +7,9 @@ from buquet.worker.claim.read import claim_group
 from buquet.worker.claim.write import Write, taking_results, write_group
 from buquet.worker.jobs import Outcome
 
+DISTANT_CLAIM_SECONDS = 0.01
+"""With quicker claims, a worker is limited by its CPU, and smaller groups would use more of it."""
+
 
 def write_result(context: ClaimContext, outcome: Outcome) -> None:
     """Add a result to its batch. Write it now, or leave it to share a later write."""
@@ -14,9 +17,10 @@ def write_result(context: ClaimContext, outcome: Outcome) -> None:
     if held is None:  # the claim is lost
         return
     held.add([outcome])
+    is_remote_group = held.is_grouped and not context.abilities.is_local
     # The result waits to share a write with later results. They may take long, so make sure that
     # the poll loop wakes in time to write it.
-    if not held.should_write():
+    if not (held.should_write() or (is_remote_group and _fill_half_of_bound(context))):
         context.dispatcher.timer.wake(held.seconds_until_flush())
     elif held.is_grouped:
         write_waiting_results(context)
@@ -58,11 +62,28 @@ def _seconds_to_wait(context: ClaimContext, waiting: list[ClaimedBatch]) -> floa
     """Return how long results may still wait, if more will follow soon; otherwise 0."""
     dispatcher = context.dispatcher
     seconds = min((held.seconds_until_flush() for held in waiting), default=0.0)
-    # Otherwise each thread would write its last result of a group separately.
-    if not seconds or dispatcher.expects_result_within(min(seconds, RESULT_DELAY_SECONDS)):
-        return seconds
-    if dispatcher.writing_threads < 2:
+    if not seconds or _fill_half_of_bound(context):
         return 0.0
+    # Otherwise each thread would write its last result of a group separately.
+    if dispatcher.expects_result_within(min(seconds, RESULT_DELAY_SECONDS)):
+        return seconds
     # Each write claims its own successor, so a group that has split would never merge again.
-    with dispatcher.scheduling() as scheduler:
-        return seconds if scheduler.read_ahead and scheduler.read_ahead.has_replacement() else 0.0
+    return seconds if dispatcher.writing_threads >= 2 and _can_replace(context) else 0.0
+
+
+def _fill_half_of_bound(context: ClaimContext) -> bool:
+    """Return whether the waiting results should go ahead, so that others run during their write.
+
+    Otherwise the worker would be idle for each round trip to a distant server.
+    """
+    if not context.dispatcher.is_full:
+        return False
+    count = sum(held.is_grouped and held.may_write() for held in context.batches.all())
+    return count >= context.record.threads and _can_replace(context, DISTANT_CLAIM_SECONDS)
+
+
+def _can_replace(context: ClaimContext, min_claim_seconds: float = 0.0) -> bool:
+    with context.dispatcher.scheduling() as scheduler:
+        if scheduler.read_ahead is None or scheduler.congestion.baseline < min_claim_seconds:
+            return False
+        return scheduler.read_ahead.has_replacement()
