@@ -84,6 +84,9 @@ def _fill_half_of_bound(context: ClaimContext) -> bool:
 
 def _can_replace(context: ClaimContext, min_claim_seconds: float = 0.0) -> bool:
     with context.dispatcher.scheduling() as scheduler:
-        if scheduler.read_ahead is None or scheduler.congestion.baseline < min_claim_seconds:
+        if (
+            scheduler.read_ahead is None
+            or scheduler.congestion.baseline_seconds() < min_claim_seconds
+        ):
             return False
         return scheduler.read_ahead.has_replacement()

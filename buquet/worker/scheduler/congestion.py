@@ -93,14 +93,14 @@ class Congestion:
         """How many seconds to wait before expiring another batch."""
         return max(EXPIRY_PAUSE_SECONDS - self._seconds_since(self._expiry_paused_at), 0)
 
-    @property
-    def baseline(self) -> float:
-        """The best recent latency of claims, in seconds; infinite until there have been a few."""
+    def baseline_seconds(self) -> float:
+        """Return the best recent latency of claims; infinite until there have been a few."""
         return self._best_latencies[0].seconds if self._best_latencies else math.inf
 
     def slow_seconds(self) -> float:
         """Return the duration above which a claim is slow."""
-        return min(max(SLOWDOWN_FACTOR * self.baseline, MIN_SLOW_SECONDS), MAX_SLOW_SECONDS)
+        baseline = self.baseline_seconds()
+        return min(max(SLOWDOWN_FACTOR * baseline, MIN_SLOW_SECONDS), MAX_SLOW_SECONDS)
 
     def note_claim(self, seconds: float) -> None:
         """Record how long the store took to read a batch and write a claim."""
