@@ -15,6 +15,7 @@ SLACK = {
     "hook delay": 5,
     "cost": 0.001,
     "innocent failures": 0,
+    "duplicate tasks": 0,
     "catch-up time": 10,
     "backlog time": 1,
     "chain time": 10,

@@ -9,10 +9,12 @@ from buquet import Limit, Queue, StoreError, Sweeper, Worker
 from buquet.testing import Crash
 from tests.compare.backlogs import QuickBacklog
 from tests.compare.busy_chains import BusyChains
+from tests.compare.celery_calls import CeleryCalls
 from tests.compare.leaks import LeakingTasks
 from tests.compare.outcomes import NEVER, Outcomes
 from tests.compare.plans import (
     AIMED_INCIDENTS,
+    CELERY_KILLS,
     CHAIN_KILLS,
     CULPRIT_COUNTS,
     DATABASES,
@@ -58,6 +60,8 @@ NOISY_FIGURES = {"kills during a backlog": "skipped hooks", "kills during hooks"
 """These figures are left out of these incidents. They are near zero unless a kill happens to hit
 a short moment, and then they jump by a whole group."""
 
+OTHER_AIMED_INCIDENTS = (POWER_CUT, LEAK, TIGHT_BACKLOG, CHAIN_KILLS, CELERY_KILLS)
+
 STORES_WITH_CAPACITY = {"queueing": Queueing, "throttling": Throttling}
 FEATURES = {"none": {}, "limit": {"limit": Limit("api", concurrency=6)}, "fair": {"fair": True}}
 
@@ -85,6 +89,7 @@ class Deployment:
         )
         self._chains = ChainsInPowerCut(fleet, plan, self._outcomes, cut_power=self._cut_power)
         self._busy_chains = BusyChains(fleet, plan, self._outcomes, kill=self._kill)
+        self._celery_calls = CeleryCalls(fleet, plan, self._outcomes, kill=self._kill)
         self._leaks = LeakingTasks(fleet, plan, self._outcomes)
         fleet.handler = self._outcomes.handle
         Worker(fleet.queue).task("urgent", **FEATURES[plan.feature])(fleet.handler)
@@ -103,7 +108,7 @@ class Deployment:
         self._start()
         for number, incident in enumerate(self.plan.incidents):
             delay = PHASE_SECONDS["before"] + number * SECOND_INCIDENT_DELAY
-            is_aimed = incident in (*AIMED_INCIDENTS, POWER_CUT, LEAK, TIGHT_BACKLOG, CHAIN_KILLS)
+            is_aimed = incident in (*AIMED_INCIDENTS, *OTHER_AIMED_INCIDENTS)
             begin = self._begin_aimed_incident if is_aimed else self._begin_incident
             self._after(delay, begin, incident)
         durations = dict(PHASE_SECONDS)
@@ -134,6 +139,7 @@ class Deployment:
             **self._quick_backlog.figures(),
             **self._chains.figures(),
             **self._busy_chains.figures(),
+            **self._celery_calls.figures(),
             **self._leaks.figures(),
             "catch-up time": round(self._finish_catch_up()),
         }
@@ -226,6 +232,8 @@ class Deployment:
             self._chains.register(worker)
         if CHAIN_KILLS in self.plan.incidents:
             self._busy_chains.register(worker, number)
+        if CELERY_KILLS in self.plan.incidents:
+            self._celery_calls.register(worker, number)
         worker.queue.on_expired(self._note_expiry)
         self._start_command(process, partial(self._run_worker, number, worker))
         self._workers[number] = process, worker
@@ -351,6 +359,8 @@ class Deployment:
             self._chains.begin()
         elif incident == CHAIN_KILLS:
             self._busy_chains.begin()
+        elif incident == CELERY_KILLS:
+            self._celery_calls.begin()
         elif incident == LEAK:
             self._leaks.begin()
         else:

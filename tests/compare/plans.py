@@ -1,6 +1,7 @@
 """Draws a deployment and its incidents from a seed."""
 
 import random
+from itertools import product
 from typing import NamedTuple
 
 LASTING_SLOWDOWN = "lasting slowdown"
@@ -57,6 +58,11 @@ CHAIN_KILLS = "kills during chains"
 
 EXTRA_SEED_INTERVAL = 10
 """Every tenth seed has a second plan, so that these two incidents displace no other plan."""
+
+CELERY_KILLS = "kills during Celery calls"
+
+CELERY_SEED_INTERVAL = 12
+"""Every twelfth seed also has this plan, so a default run has each kind of store and machine."""
 
 DATABASES = ("postgres", "postgres-far")
 STORES = ("aws", "aws-slow", "sqlite", "queueing", "throttling", *DATABASES)
@@ -128,12 +134,14 @@ class Plan(NamedTuple):
 
 
 def draw_all(seeds, store=None):
-    """Return the plans for these seeds, including the second plans that some of them have."""
+    """Return the plans for these seeds, including the extra plans that some of them have."""
     plans = []
     for seed in seeds:
         plans.append(draw(seed, store))
         if seed % EXTRA_SEED_INTERVAL == 0:
             plans.append(_draw_extra(seed, store))
+        if seed % CELERY_SEED_INTERVAL == 0:
+            plans.append(_draw_celery_calls(seed, store))
     return plans
 
 
@@ -192,6 +200,23 @@ def _draw_extra(seed, store):
         plans += [chains, chains._replace(shares_machine=True)]
     plan = plans[seed // EXTRA_SEED_INTERVAL % len(plans)]
     return plan._replace(store=store or plan.store, rate=0.5, ttl=30, seed=seed)
+
+
+def _draw_celery_calls(seed, store):
+    """Return kills during Celery calls, on workers that have one thread per process."""
+    choice = random.Random(f"celery {seed}").choice
+    kinds = list(product(("sqlite", "aws", choice(DATABASES)), (False, True)))
+    drawn_store, shares_machine = kinds[seed // CELERY_SEED_INTERVAL % len(kinds)]
+    return Plan(
+        incidents=(CELERY_KILLS,),
+        store=store or drawn_store,
+        threads=(1,) * choice([3, 4]),
+        shares_machine=shares_machine,
+        rate=0.5,
+        ttl=30,
+        extra_seconds=180,  # so that the run outlasts a wait for the three-minute check
+        seed=seed,
+    )
 
 
 def _draw_power_cut(seed, store):

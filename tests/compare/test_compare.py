@@ -13,6 +13,7 @@ from tests.compare.comparison import find_lasting_trouble, runner_for, worse_fig
 from tests.compare.outcomes import Outcomes
 from tests.compare.plans import (
     AIMED_INCIDENTS,
+    CELERY_KILLS,
     CHAIN_KILLS,
     DATABASES,
     INCIDENTS,
@@ -107,14 +108,15 @@ def test_every_default_run_has_each_incident_and_each_aimed_one_on_both_kinds_of
         on_database = {plan.incidents[0] for plan in plans if plan.store in DATABASES}
         elsewhere = {plan.incidents[0] for plan in plans if plan.store not in DATABASES}
 
-        others = {POWER_CUT, LEAK, TIGHT_BACKLOG, CHAIN_KILLS}
+        others = {POWER_CUT, LEAK, TIGHT_BACKLOG, CHAIN_KILLS, CELERY_KILLS}
         assert on_database | elsewhere == {*INCIDENTS, *AIMED_INCIDENTS, *others}
         assert on_database & elsewhere >= set(AIMED_INCIDENTS)
 
 
-def test_every_default_run_has_kills_during_chains_on_each_kind_of_store_and_machine():
+@pytest.mark.parametrize("incident", [CHAIN_KILLS, CELERY_KILLS])
+def test_every_default_run_has_these_kills_on_each_kind_of_store_and_machine(incident):
     for first_seed in range(0, 10**7, 99_991):
-        plans = [plan for plan in default_plans(first_seed) if CHAIN_KILLS in plan.incidents]
+        plans = [plan for plan in default_plans(first_seed) if incident in plan.incidents]
         kinds = {(plan.store.removesuffix("-far"), plan.shares_machine) for plan in plans}
 
         assert kinds == set(product(["sqlite", "aws", "postgres"], [False, True]))
@@ -186,6 +188,55 @@ def test_power_cut_shows_dependents_that_are_blocked_again(around_large_groups, 
     )
 
     assert [finding.partition(" (")[0] for finding in findings] == names
+
+
+@pytest.mark.parametrize(
+    ("patch", "names"),
+    [
+        pytest.param(
+            "from buquet.client.submit import unique\nunique._key_holder = lambda *_: None\n",
+            ["duplicate tasks"],
+            id="keys are ignored",
+        ),
+        pytest.param(
+            "from buquet.handlers import tenants\n"
+            "tenants.tenant_of_call = lambda *_, **__: tenants.tenant_of_type('all')\n",
+            ["start latency"],
+            id="queues take no turns",
+            marks=pytest.mark.heavy,
+        ),
+        pytest.param(
+            "from buquet.worker.scheduler.backlog.ready_queue import ReadyQueue\n"
+            "push = ReadyQueue.push\n"
+            "ReadyQueue.push = lambda self, candidate, lane, now: (\n"
+            "    candidate.tenant and now < candidate.deadline < now + 60\n"
+            "    or push(self, candidate, lane, now)\n"
+            ")\n",
+            ["missed deadlines"],
+            id="tenants' urgent tasks are overlooked",
+            marks=pytest.mark.heavy,
+        ),
+        pytest.param(
+            "from buquet.core import dependencies\n"
+            "dependencies._dependents_to_wake = lambda *_: {}\n",
+            ["dependent wait"],
+            id="joins are not woken",
+            marks=pytest.mark.heavy,
+        ),
+    ],
+)
+def test_celery_calls_show_a_planted_regression(runners, tmp_path, patch, names):
+    plans = (plan for plan in default_plans(0) if CELERY_KILLS in plan.incidents)
+    plan = next(plan for plan in plans if plan.shares_machine)
+    with runner_for(copy_package(tmp_path, patch)) as run_broken:
+        broken = run_broken(plan, 0)
+    old, new = (run(plan, 0) for run in runners)
+    figures = [("whole run", name) for name in new["whole run"]]
+
+    findings = worse_figures(figures, lambda _: old, lambda _: broken)
+
+    assert [finding.partition(" (")[0] for finding in findings] == names
+    assert not worse_figures(figures, lambda _: old, lambda _: new)
 
 
 def test_leak_shows_a_worker_that_never_stops_for_its_memory(runners, tmp_path):
