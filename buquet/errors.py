@@ -444,6 +444,16 @@ def retry_delay(error: BaseException) -> float | None:
     return vars(error).get("_buquet_delay")
 
 
+def mark_as_logged(error: BaseException) -> None:
+    """Keep the worker from logging a handler's exception, which the handler has logged itself."""
+    vars(error)["_buquet_is_logged"] = True
+
+
+def is_logged(error: BaseException) -> bool:
+    """Return whether an exception was passed to `mark_as_logged`."""
+    return "_buquet_is_logged" in vars(error)
+
+
 class PermanentError(HandlerSignal):
     """Raise this in a handler to fail the task permanently, even if retries are left."""
 

@@ -18,7 +18,7 @@ from buquet.core.commit import AttemptError, Commit
 from buquet.core.model import Revision, Task, changed
 from buquet.core.times import format_duration
 from buquet.core.timing import has_expired_after_failure, run_time
-from buquet.errors import HandlerOutdated
+from buquet.errors import HandlerOutdated, is_logged
 from buquet.events.hooks import Call, HookCall, HookRunner
 from buquet.handlers.handler import Handler
 from buquet.handlers.hooks import Hook, TaskHooks
@@ -143,6 +143,8 @@ class Reporter:
         return max(reversed(self.failure_hook_sets), key=rank, default=_NO_HOOKS)
 
     def _log_error(self, task: Task, revision: Revision, error: AttemptError) -> list[Call]:
+        if is_logged(error.exception):
+            return []
         attempt = f"attempt {error.task.attempt} of {task.max_retries + 1}"
         level = logging.WARNING
         text = task.last_error

@@ -245,6 +245,7 @@ class Worker(HookDecorators):
                 ours += new
                 getattr(self._adopted_hooks, event).extend(new)
         for registry in self._registries:
+            registry._add_named_queues(self.settings.queue_names or ())  # noqa: SLF001
             for handler in registry.handlers.copy().values():
                 if handler not in self._adopted:
                     self._registry.add(self.queue.intake.on_site(handler))

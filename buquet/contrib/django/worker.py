@@ -25,6 +25,7 @@ from buquet.client.registry import Registry
 from buquet.client.sandbox import add_worker_per_test, require_store_of_test
 from buquet.client.schedule_sync import OwnerAndSchedules
 from buquet.client.schedules import Periodic
+from buquet.contrib import celery_worker_parts
 from buquet.contrib.django import default_store, queues
 from buquet.contrib.django.connections import (
     ensuring_usable_connections,
@@ -104,7 +105,8 @@ def _make_site_worker(
 ) -> Worker:
     load_site()
     served = _WorkerRegistry(queue, queue_names)
-    worker = SiteWorker(queue, served, queue_names=queue_names, **settings)
+    of_celery, defaults = celery_worker_parts(queue, is_default=served.is_default_store)
+    worker = SiteWorker(queue, served, *of_celery, queue_names=queue_names, **defaults | settings)
     worker.middleware(_run_like_a_request)
     if renewing_connections_without_autocommit not in queue.hooks.contexts:
         queue.hooks.contexts.append(renewing_connections_without_autocommit)
@@ -148,7 +150,7 @@ class _WorkerRegistry(Registry):
     def __init__(self, queue: Queue, names: Collection[str] | None) -> None:
         super().__init__()
         self._task_hooks = queues.site_registry_hooks
-        self._is_default_store = _is_default_store(queue)
+        self.is_default_store = _is_default_store(queue)
         self.backends = {
             alias: backend
             for alias, backend in usable_backends().items()
@@ -156,7 +158,7 @@ class _WorkerRegistry(Registry):
         }
         serves_all = queue.immediate and names is None
         parts = [queues.handler_by_task_type if serves_all else self._handlers_of_queues(names)]
-        if self._is_default_store:
+        if self.is_default_store:
             parts.append(tasks.handlers)
             self._included = tasks._included  # noqa: SLF001 -- for their startup and shutdown hooks
         self.handlers = cast(dict[str, Handler], ChainMap(*parts))  # sees later declarations
@@ -187,7 +189,7 @@ class _WorkerRegistry(Registry):
 
     def _is_for_this_store(self, schedule: Periodic) -> bool:
         if schedule.task_type in tasks.handlers:
-            return self._is_default_store
+            return self.is_default_store
         alias = schedule.input["backend"]
         if alias not in usable_backends():
             logger.warning(

@@ -38,7 +38,7 @@ from buquet.client.queue import Queue, connect
 from buquet.client.registry import Registry
 from buquet.client.submit import slow_loops
 from buquet.concurrency.fork import renew_lock_after_fork
-from buquet.contrib import protect_queues_from_alembic
+from buquet.contrib import celery_worker_parts, protect_queues_from_alembic
 from buquet.contrib.flask.loading import load_app, pass_app_to_children
 from buquet.errors import ConfigurationError
 from buquet.events.hooks import as_worker_thread, has_caller
@@ -270,7 +270,8 @@ class Buquet(Registry):
         return self._make_worker_for_queue(self._queue_of(app), app, **settings)
 
     def _make_worker_for_queue(self, queue: Queue, app: Flask, **settings: Any) -> Worker:
-        worker = _AppWorker(queue, self, **settings)
+        of_celery, defaults = celery_worker_parts(queue)
+        worker = _AppWorker(queue, self, *of_celery, **defaults | settings)
         sessions = self._app_queues[app].sessions
         sessions.cache_clear()  # each test has a new worker, and may have new sessions
         worker.engines = lambda: sessions().engines(_db_of(app), app)

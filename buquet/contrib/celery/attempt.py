@@ -1,0 +1,68 @@
+"""The attempt that this thread is running, which collects what Celery reports about it."""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Callable
+from contextvars import ContextVar
+from typing import Any, TypeVar
+
+from attrs import define, field
+
+from buquet.concurrency.backoff import backoff_seconds
+from buquet.errors import Contention, StoreUnavailable, SubmitUnclear
+from buquet.events.hooks import has_caller
+from buquet.worker import TaskContext
+
+logger = logging.getLogger("buquet.contrib.celery")
+
+_Result = TypeVar("_Result")
+
+
+@define
+class Attempt:
+    """A running task of a Celery app."""
+
+    app: Any
+    context: TaskContext
+    request: dict[str, Any] = field(factory=dict)
+    """The fields of Celery's `self.request`."""
+    celery_id: str | None = None
+    """The task's id in Celery, or None once the task has passed that id on to another task."""
+    meta: dict[str, Any] | None = None
+    """The latest state that Celery has stored for `celery_id`, encoded."""
+    retry_delay: float | None = None
+    """The seconds until the next attempt, if the task has asked for a retry."""
+    sent: Counter[str] = field(factory=Counter)
+    """How many calls the attempt has sent with each id."""
+
+
+running: ContextVar[Attempt | None] = ContextVar("buquet_celery_attempt", default=None)
+
+
+def current_attempt(app: Any) -> Attempt | None:
+    """Return this thread's attempt, if its task belongs to `app`."""
+    attempt = running.get()
+    return attempt if attempt and attempt.app is app else None
+
+
+def waiting_out_outages(app: Any, request: Callable[[], _Result]) -> _Result:
+    """Call a function that uses the store. In a worker, repeat it until the store answers.
+
+    Celery sends the next step of a chain after the task has done its work. It would treat the
+    store's error as a failure of that task, and the rest of the chain would never run.
+    """
+    failures = 0
+    while True:
+        try:
+            return request()
+        except (StoreUnavailable, SubmitUnclear, Contention) as error:
+            attempt = current_attempt(app)
+            if attempt is None or has_caller():
+                raise
+            if not failures:
+                logger.warning("The task is waiting for the store: %s", error)
+        attempt.context.raise_if_stopping()
+        attempt.context.queue.store.clock.sleep(backoff_seconds(failures, first=0.1, longest=2.0))
+        failures += 1

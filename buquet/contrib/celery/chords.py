@@ -1,0 +1,167 @@
+"""Runs each chord through Celery's own join task, which waits for the header with `depends_on`.
+
+Backends such as Redis count a chord's parts instead. A part that runs again after a kill would be
+counted twice, and a kill between the last count and the body would lose the body.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from datetime import timedelta
+from functools import partial
+from itertools import islice
+from typing import Any
+
+from celery import states
+from celery.exceptions import ChordError
+from celery.result import ResultSet, result_from_tuple
+from celery.utils.time import maybe_timedelta
+
+from buquet.concurrency.backoff import backoff_seconds
+from buquet.contrib.celery import records
+from buquet.contrib.celery.attempt import Attempt, waiting_out_outages
+from buquet.contrib.celery.encoding import decode, encode
+from buquet.core.model import Task
+from buquet.errors import RescheduleError
+from buquet.handlers.options import INHERITED_OPTIONS
+from buquet.handlers.resolve import StoredQueueName
+
+MAX_JOIN_DEPENDENCIES = 20
+"""A join waits for only the last unfinished parts, since each dependency costs a write."""
+
+MAX_POLL_SECONDS = 60
+
+_unsent_join: ContextVar[Callable[[], None] | None] = ContextVar("buquet_join", default=None)
+
+
+def use_joins(backend: Any) -> None:
+    """Replace a result backend's own way to run chords."""
+    backend.apply_chord = partial(_plan_join, backend)
+    backend.on_chord_part_return = partial(_store_result_for_join, backend)
+    backend.add_to_chord = partial(_add_part, backend.app)
+    backend.set_chord_size = lambda *_: None
+
+
+def _plan_join(backend: Any, header: tuple[Any, ...], body: Any, **_: Any) -> None:
+    def send() -> None:
+        backend.fallback_chord_unlock(backend.app.GroupResult(*header), body, countdown=None)
+
+    _unsent_join.set(send)
+
+
+@contextmanager
+def sending_join_afterwards() -> Iterator[None]:
+    """If the block sends a chord's header, send the chord's join when the block ends.
+
+    Celery would send the join first. If the sender then failed or was killed, that join would wait
+    for parts that never come.
+    """
+    send_join = _unsent_join.get()
+    _unsent_join.set(None)
+    yield
+    if send_join:
+        send_join()
+
+
+def _store_result_for_join(backend: Any, request: Any, state: str, result: Any, **_: Any) -> None:
+    """Store the result of a chord's part, even if its task ignores results."""
+    if request.id and backend.get_state(request.id) not in states.READY_STATES:
+        backend.store_result(request.id, result, state, request=request)
+
+
+def _add_part(app: Any, group_id: str, result: Any) -> None:
+    part = {result.id: encode({"result": result.as_tuple()})}
+    records.edit_note(app, group_id, lambda note: note | {"added": note.get("added", {}) | part})
+
+
+def finished_header(attempt: Attempt) -> list[Any] | None:
+    """Return the results of a join's header, or None after storing another join that waits for it.
+
+    Raises:
+        RescheduleError: if the header is unfinished, but has no task to wait for right now.
+        ChordError: if that has lasted too long.
+    """
+    app = attempt.app
+    group_id, _body = attempt.request["args"]
+    parts = [result_from_tuple(each, app) for each in attempt.request["kwargs"]["result"]]
+    added: dict[str, Any] = {}
+    while not (blockers := list(islice(_blockers(app, parts), MAX_JOIN_DEPENDENCIES))):
+        # Parts may add parts until they finish, so this is read only now.
+        latest = records.read_note(app, group_id).get("added", {})
+        if latest == added:
+            # Celery would read each earlier step of a chain too, within a timeout of three seconds.
+            for result in _leaves(parts):
+                result.parent = None
+            return parts
+        new = [part for part_id, part in latest.items() if part_id not in added]
+        parts += [result_from_tuple(decode(part)["result"], app) for part in new]
+        added = latest
+    join = attempt.context.task
+    if task_ids := [task.id for task in blockers if task]:
+        _submit_again(app, join, depends_on=task_ids)
+        return None
+    if join.reschedule_count * MAX_POLL_SECONDS > _patience(app).total_seconds():
+        raise ChordError(f"A part of chord {group_id} has neither a result nor an unfinished task.")
+    doublings = join.reschedule_count // 4
+    raise RescheduleError(backoff_seconds(doublings, first=1, longest=MAX_POLL_SECONDS))
+
+
+def _blockers(app: Any, results: list[Any], earlier: Any = None) -> Iterator[Task | None]:
+    """Yield the unfinished tasks that these results wait for, last first.
+
+    A result whose task has not been sent waits for its parent, or else for the step `earlier`. If
+    that has failed, the result fails too. None stands for a result without any such task.
+    """
+    for result in reversed(results):
+        previous = result.parent or earlier
+        if isinstance(result, ResultSet):
+            yield from _blockers(app, result.results, previous)
+        elif not result.ready():
+            task = records.read(app, result.id).task
+            if task and not task.status.is_final:
+                yield task
+            else:
+                yield from _earlier_blockers(app, result, earlier)
+
+
+def _earlier_blockers(app: Any, result: Any, earlier: Any) -> Iterator[Task | None]:
+    previous = [step] if (step := result.parent or earlier) else []
+    is_blocked = False
+    for blocker in _blockers(app, previous, earlier if result.parent else None):
+        is_blocked = True
+        yield blocker
+    if is_blocked:
+        return
+    for step in _leaves(previous):
+        if step.state in states.PROPAGATE_STATES:
+            app.backend.store_result(result.id, step.result, step.state)
+            return
+    if not result.ready():  # its task may have just finished
+        yield None
+
+
+def _leaves(results: list[Any]) -> Iterator[Any]:
+    for result in results:
+        yield from _leaves(result.results) if isinstance(result, ResultSet) else [result]
+
+
+def _submit_again(app: Any, join: Task, *, depends_on: list[str]) -> None:
+    submit = partial(
+        app.queue.submit,
+        join.name,
+        join.input,
+        **{name: getattr(join, name) for name in INHERITED_OPTIONS},
+        queue_name=join.queue_name and StoredQueueName(join.queue_name),
+        depends_on=depends_on,
+        on_dependency_failure="run",
+        idempotency_key=join.id,
+    )
+    waiting_out_outages(app, submit)
+
+
+def _patience(app: Any) -> timedelta:
+    """Return how long a join polls: as long as Celery would keep its results, or at least a day."""
+    kept_for: timedelta = maybe_timedelta(app.conf.result_expires) or timedelta.max
+    return max(kept_for, timedelta(days=1))

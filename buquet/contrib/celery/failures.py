@@ -1,0 +1,75 @@
+"""Tells Celery about tasks that buquet has ended: by a deadline, a cancel, a timeout or a kill."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from billiard.einfo import ExceptionInfo
+from celery import signals, states
+from celery.app.task import Context
+from celery.exceptions import ChordError, TaskRevokedError, TimeLimitExceeded, WorkerLostError
+
+from buquet.core.model import Task, TaskStatus
+
+CHORD_JOIN = "celery.chord_unlock"
+
+
+def has_celery_handled_failure(task: Task) -> bool:
+    """Return whether Celery saw the last attempt's exception, and so has run its failure hooks."""
+    report = task.last_progress
+    if report is None or task.started_at is None:
+        return False
+    return report.text == states.FAILURE and report.at >= task.started_at
+
+
+def unhandled_error(task: Task) -> Exception | None:
+    """Return Celery's exception for a task that has ended without Celery's knowledge."""
+    error: Exception | None = None
+    if task.outcome is TaskStatus.EXPIRED:
+        error = TaskRevokedError("expired")
+    elif task.outcome is TaskStatus.CANCELLED:
+        error = TaskRevokedError("revoked")
+    elif task.outcome is TaskStatus.FAILED and not has_celery_handled_failure(task):
+        has_timed_out = task.error_type == "TimeoutError"
+        error = (TimeLimitExceeded if has_timed_out else WorkerLostError)(task.error_message)
+    return error
+
+
+def state_after(error: Exception) -> str:
+    """Return the state of a call that has ended with an error."""
+    return str(states.REVOKED if isinstance(error, TaskRevokedError) else states.FAILURE)
+
+
+def store_error(backend: Any, request: Context, error: Exception) -> None:
+    """Store an error as the result of a call and of the steps after it, and call its errbacks."""
+    state = state_after(error)
+    backend.mark_as_failure(
+        request.id, error, request=request, call_errbacks=state == states.FAILURE, state=state
+    )
+
+
+def send_signals(function: Any, request: Context, error: Exception) -> None:
+    """Call the handlers and send the signals that Celery's worker would after such an error."""
+    if isinstance(error, TaskRevokedError):
+        has_expired = error.args == ("expired",)
+        signals.task_revoked.send(
+            function, request=request, terminated=False, signum=None, expired=has_expired
+        )
+        return
+    try:
+        raise error
+    except type(error):
+        info = ExceptionInfo()
+    if isinstance(error, TimeLimitExceeded):
+        function.on_failure(error, request.id, request.args, request.kwargs, info)
+    call = {"task_id": request.id, "args": request.args, "kwargs": request.kwargs}
+    signals.task_failure.send(function, exception=error, traceback=info.tb, einfo=info, **call)
+
+
+def fail_chord(app: Any, join_request: Context, error: Exception) -> None:
+    """Fail the body of a chord whose join will never run."""
+    _group_id, body = join_request.args
+    try:
+        raise ChordError(f"The chord's join has ended with {error!r}.") from error
+    except ChordError as chord_error:  # Celery takes the traceback from the current exception
+        app.backend.chord_error_from_stack(app.signature(body), chord_error)

@@ -1,0 +1,112 @@
+"""Stores tasks under Celery's ids, and finds them again.
+
+Celery's id is the unique key of the first task that has it. A retry with other arguments, a
+replacement and a resubmitted copy share that id, so a note lists those later tasks. The note also
+holds whatever else belongs to the id but fits in no task, such as a saved group.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import timedelta
+from functools import partial
+from typing import Any, NamedTuple
+
+from buquet.client import by_name
+from buquet.client.by_name import Note
+from buquet.contrib.celery.attempt import waiting_out_outages
+from buquet.core.model import Task
+from buquet.core.transitions import RESUBMITTED_AS_KEY
+from buquet.errors import UniqueConflict
+
+NOTE_TYPE = "celery.note"
+ID_HEADER = "celery_id"
+_SENDER_HEADER = "celery_sender"
+_KEY_SCOPE = "celery"
+
+ID_RESERVED_FOR = timedelta(days=1)
+"""For how long after a call has finished, a sender that runs again doesn't repeat the call."""
+
+_LISTED_TASKS = 50
+"""How many of an id's latest tasks its note lists."""
+
+
+class Record(NamedTuple):
+    """The latest task with an id of Celery's, and the id's note."""
+
+    task: Task | None
+    note: Note
+
+
+def store_call(
+    app: Any, celery_id: str, task_type: str, call: Any, *, sender: str | None, **options: Any
+) -> None:
+    """Store a call as a task, unless the same sender has stored it already.
+
+    A sender is a task that may run again after a kill. Without one, each call is stored.
+    """
+    headers = {ID_HEADER: celery_id} | ({_SENDER_HEADER: sender} if sender else {})
+
+    def submit(key: str | None) -> Task:
+        unique: dict[str, Any] = {
+            "unique": key,
+            "idempotency_scope": _KEY_SCOPE,
+            "unique_for": ID_RESERVED_FOR,
+            "on_conflict": "return",
+        }
+        request = partial(app.queue.submit, task_type, call, headers=headers, **options, **unique)
+        task: Task = waiting_out_outages(app, request)
+        return task
+
+    task = None
+    with suppress(UniqueConflict):  # a task of another type has the id
+        task = submit(celery_id)
+    is_repeat = task and sender and task.headers.get(_SENDER_HEADER) == sender
+    if task is None or (task.is_duplicate and not is_repeat):
+        task = submit(sender and f"{celery_id} {sender}")
+    register(app, celery_id, task)
+
+
+def register(app: Any, celery_id: str, task: Task) -> None:
+    """Make a task the latest with an id, unless it is the first or was registered before."""
+    if task.id in (celery_id, by_name.first_id_with_key(_KEY_SCOPE, celery_id)):
+        return
+
+    def with_task(note: Note) -> Note:
+        known = note.get("tasks", [])
+        return note if task.id in known else note | {"tasks": [*known, task.id][-_LISTED_TASKS:]}
+
+    edit_note(app, celery_id, with_task)
+
+
+def read(app: Any, celery_id: str) -> Record:
+    """Return what is stored about an id."""
+    note = read_note(app, celery_id)
+    return Record(waiting_out_outages(app, partial(_latest_task, app.queue, celery_id, note)), note)
+
+
+def _latest_task(queue: Any, celery_id: str, note: Note) -> Task | None:
+    task = by_name.task_or_none(queue, note["tasks"][-1]) if "tasks" in note else None
+    task = task or by_name.latest_with_key(queue, _KEY_SCOPE, celery_id)
+    task = task or by_name.task_or_none(queue, celery_id)  # a schedule's run has buquet's own id
+    while task and (copy_id := task.history[-1].details.get(RESUBMITTED_AS_KEY)):
+        copy = by_name.task_or_none(queue, copy_id)
+        if copy is None:
+            break
+        task = copy
+    return task
+
+
+def read_note(app: Any, celery_id: str) -> Note:
+    """Return an id's note, which is usually empty."""
+    return waiting_out_outages(app, partial(by_name.read_note, app.queue, NOTE_TYPE, celery_id))
+
+
+def edit_note(app: Any, celery_id: str, edit: Callable[[Note], Note]) -> None:
+    """Replace an id's note with what `edit` returns for it. `edit` may be called again."""
+
+    def with_id(note: Note) -> Note:
+        return edit(note) | {"id": celery_id}
+
+    waiting_out_outages(app, partial(by_name.edit_note, app.queue, NOTE_TYPE, celery_id, with_id))

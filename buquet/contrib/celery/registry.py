@@ -1,0 +1,118 @@
+"""Declares a Celery app's tasks, queues and schedules to buquet."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from fractions import Fraction
+from functools import partial
+from typing import Any
+
+from celery.app import trace
+from celery.utils.time import rate
+
+from buquet.client.registry import Registry
+from buquet.contrib.celery import beat, execution, routing, startup
+from buquet.contrib.celery.encoding import valid_name
+from buquet.core.calls import type_in_queue
+from buquet.core.model import Task
+from buquet.errors import ConfigurationError, RetryableError
+from buquet.handlers.handler import Handler
+
+NO_TIME_LIMIT_SECONDS = 365 * 86400
+
+TASK_OPTIONS = ("concurrency", "forget_input", "isolate", "limit", "max_retries", "rate")
+"""The options of buquet that a task can have, as in `@app.task(buquet={"isolate": True})`."""
+
+
+class CeleryRegistry(Registry):
+    """Has a handler for each of an app's tasks that this process has needed so far."""
+
+    def __init__(self, app: Any) -> None:
+        super().__init__(name=f"celery:{app.main}")
+        self._app = app
+        self._task_handlers: dict[str, Handler] = {}
+        """The handlers of Celery's tasks, without their copies for other queues."""
+        self._queue_names: set[str] = set()
+        for register in (self.on_failed, self.on_expired, self.on_cancelled):
+            register(self._report_end)
+        self.on_startup(partial(startup.start, app))
+        self.on_shutdown(partial(startup.stop, app))
+
+    def declare(self, name: str) -> tuple[str, str]:
+        """Add a task's handler if the app has the task. Return its type, and its own queue."""
+        task_type = valid_name(name)
+        handler = self._task_handlers.get(task_type)
+        if handler is None:
+            function = self._app.tasks.get(name)
+            if function is None:
+                return task_type, routing.own_queue(self._app, name)
+            options = self._options_of(function)
+            runner = execution.TaskRunner(function)
+            handler = Handler(task_type, runner, options, hooks=self._task_hooks)
+            handler = self.handlers.setdefault(task_type, handler)
+            self._task_handlers[task_type] = handler
+        return task_type, handler.queue_name
+
+    def declare_all(self) -> None:
+        """Add a handler for each task that the app has imported."""
+        for name in list(self._app.tasks):
+            self.declare(name)
+
+    def load(self) -> None:
+        """Import the app's tasks as Celery's worker does, and declare them with their schedules."""
+        app = self._app
+        app.loader.init_worker()
+        trace.setup_worker_optimizations(app, execution.HOSTNAME)
+        self.declare_all()
+        self.schedules = {}
+        for name, entry in beat.entries(app).items():
+            schedule = beat.schedule_of(app, name, entry)
+            self.schedules[schedule.name] = schedule
+            queue_name = beat.queue_of(app, entry).name
+            if schedule.task_type == beat.sender_type(queue_name):
+                send = partial(beat.send_entry, app)
+                options = {"queue_name": queue_name, "ttl": None}
+                handler = Handler(schedule.task_type, send, options, hooks=self._task_hooks)
+                self.handlers.setdefault(schedule.task_type, handler)
+        routes = [getattr(router, "map", {}) for router in app.amqp.routes]
+        routed = [route.get("queue") for table in routes for route in table.values()]
+        self._queue_names.update(app.amqp.queues, filter(lambda it: isinstance(it, str), routed))
+        self._add_named_queues(())
+
+    def _add_named_queues(self, names: Collection[str]) -> None:
+        """Let each task run in each queue, since Celery's calls may choose any."""
+        self._queue_names.update(names)
+        for task_type, handler in self._task_handlers.copy().items():
+            for name in self._queue_names:
+                if type_in_queue(task_type, name) not in self.handlers:
+                    copy = handler.in_queue(name)
+                    self.handlers[copy.task_type] = copy
+
+    def _options_of(self, function: Any) -> dict[str, Any]:
+        conf = self._app.conf
+        own = getattr(function, "buquet", {})
+        if own.keys() - TASK_OPTIONS or getattr(own.get("limit"), "per", None):
+            raise ConfigurationError(
+                f"Task {function.name} has buquet={own!r}, but a Celery task supports only "
+                f"{', '.join(TASK_OPTIONS)}, and no limit with per."
+            )
+        per_second = 0 if conf.worker_disable_rate_limits else rate(function.rate_limit)
+        starts, seconds = Fraction(per_second).limit_denominator(86400).as_integer_ratio()
+        return {
+            "queue_name": routing.own_queue(self._app, function.name),
+            "fair": _queue_of_call,  # Celery's workers take from their queues in turn
+            "rate": f"{starts}/{seconds}s" if starts else None,
+            "timeout_seconds": function.time_limit or conf.task_time_limit or NO_TIME_LIMIT_SECONDS,
+            "retry_on": RetryableError,
+            "ttl": None,  # a Django project's default is meant for its native tasks
+            **own,
+        }
+
+    def _report_end(self, task: Task) -> None:
+        if handler := self._task_handlers.get(task.name):
+            runner: Any = handler.function
+            execution.report_end(runner.function, task)
+
+
+def _queue_of_call(call: Any) -> object:
+    return call.get("queue") if isinstance(call, dict) else None

@@ -1,0 +1,87 @@
+"""Finds the named queue and the options of a call, from Celery's routes and task options."""
+
+from __future__ import annotations
+
+import logging
+import re
+from contextlib import suppress
+from functools import cache
+from typing import Any
+
+from kombu.common import Broadcast
+
+from buquet.contrib.celery.execution import CRASH_RETRIES
+from buquet.core.retry import RetryPolicy
+from buquet.errors import ConfigurationError
+
+logger = logging.getLogger("buquet.contrib.celery")
+
+MAX_RETRIES_IN_ONE_TASK = 1000
+"""Further retries are stored as new tasks."""
+
+_AFTER_A_KILL = RetryPolicy(max_seconds=8)
+"""Without the limit, this wait would double with each of Celery's own retries."""
+
+
+def own_queue(app: Any, name: str) -> str:
+    """Return the queue of a task's calls, unless they choose another."""
+    function = app.tasks.get(name)
+    options = {"queue": function.queue} if getattr(function, "queue", None) else {}
+    with suppress(Exception):  # a router may need the arguments
+        return str(app.amqp.router.route(options, name, (), {}, function)["queue"].name)
+    return str(app.conf.task_default_queue)
+
+
+def destination(app: Any, message: dict[str, Any]) -> Any:
+    """Return the kombu queue that a broker would put a message in.
+
+    Raises:
+        ConfigurationError: if there would be none, or several.
+    """
+    exchange = getattr(message["exchange"], "name", message["exchange"])
+    key = message["routing_key"]
+    declared = message["declare"] or []
+    if not exchange and declared:
+        return declared[0]
+    queues = {queue.name: queue for queue in (*app.amqp.queues.copy().values(), *declared)}
+    bound = [queue for queue in queues.values() if _is_bound(queue, exchange, key)]
+    if len(bound) != 1 or isinstance(bound[0], Broadcast):
+        raise ConfigurationError(
+            f"buquet stores each call in one queue, but exchange {exchange!r} with routing key "
+            f"{key!r} is a broadcast, or leads to {len(bound)} queues. Route by queue name instead."
+        )
+    return bound[0]
+
+
+def _is_bound(queue: Any, exchange: str, key: str) -> bool:
+    if queue.exchange is None or queue.exchange.name != exchange:
+        return False
+    if queue.exchange.type == "topic":
+        wildcards = {"*": r"\.[^.]+", "#": r"(\.[^.]+)*"}
+        words = queue.routing_key.split(".")
+        pattern = "".join(wildcards.get(word) or re.escape(f".{word}") for word in words)
+        return re.fullmatch(pattern, f".{key}") is not None
+    return bool(queue.exchange.type == "fanout" or queue.routing_key == key)
+
+
+def call_options(app: Any, name: str, queue: Any, priority: int | None) -> dict[str, Any]:
+    """Return buquet's options for the priority and the retries of a call."""
+    if priority and not (queue.max_priority or "x-max-priority" in (queue.queue_arguments or {})):
+        _warn_of_priority_order()
+    function = app.tasks.get(name)
+    retries = getattr(function, "max_retries", 3)
+    if retries is None or not 0 <= retries <= MAX_RETRIES_IN_ONE_TASK:
+        retries = MAX_RETRIES_IN_ONE_TASK
+    return {
+        "priority": max(-100, min(100, int(priority or 0))),
+        "max_retries": getattr(function, "buquet", {}).get("max_retries", CRASH_RETRIES + retries),
+        "retry_policy": _AFTER_A_KILL,
+    }
+
+
+@cache
+def _warn_of_priority_order() -> None:
+    logger.warning(
+        "On buquet, a higher priority runs first, as on RabbitMQ. If you come from Redis, where 0 "
+        "runs first, reverse your priorities. Set task_queue_max_priority to silence this warning."
+    )
