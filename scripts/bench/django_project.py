@@ -11,7 +11,7 @@ from pathlib import Path
 import psutil
 from attrs import frozen
 
-from scripts.bench.django_rows import CONCURRENCY, Row, installed
+from scripts.bench.django_rows import Row, installed
 from scripts.bench.django_stores import Stores
 from scripts.bench.processes import PATIENCE_SECONDS, await_true
 from scripts.bench.race import PROGRAMS
@@ -43,7 +43,8 @@ class Project:
             "PYTHONPATH": os.pathsep.join([str(SOURCE), str(REPO)]),
             "DJANGO_SETTINGS_MODULE": "settings",
             "BENCH_APP": row.queue.app,
-            "BENCH_CONCURRENCY": str(CONCURRENCY),
+            "BENCH_CONCURRENCY": str(row.queue.concurrency),
+            "BENCH_IS_TUNED": str(row.queue.is_tuned),
             "BENCH_STORE_URL": store_url,
             "BUQUET_URL": store_url,
             "TMPDIR": str(where),  # killed workers can't remove their temporary files
@@ -90,13 +91,14 @@ class Project:
 
     @contextmanager
     def occupied(self, phase: str) -> Iterator[None]:
-        """Keep `CONCURRENCY` tasks running, from before the block until it ends."""
+        """Keep every worker thread busy with a task, from before the block until it ends."""
+        count = self.row.queue.concurrency
         hold = self._where / f"{phase}.hold"
         hold.touch()
-        self.submit(phase, CONCURRENCY)
+        self.submit(phase, count)
         self._wait_until(
-            lambda: len(set(self._lines(f"{phase}.held"))) == CONCURRENCY,
-            f"running {CONCURRENCY} tasks at a time",
+            lambda: len(set(self._lines(f"{phase}.held"))) == count,
+            f"running {count} tasks at a time",
         )
         yield
         hold.unlink()

@@ -31,6 +31,10 @@ class Queue:
     """The arguments with which Python starts a worker."""
     copies: int = 1
     """How many such workers it takes to run `CONCURRENCY` tasks at a time."""
+    concurrency: int = CONCURRENCY
+    """How many tasks its workers run at a time."""
+    is_tuned: bool = True
+    """Whether it gets the settings for short tasks and recovery, or keeps its defaults."""
     extras: tuple[str, ...] = ()
     """What to install besides the package and Django."""
     pool: str = ""
@@ -65,6 +69,12 @@ class Row:
 
 
 BUQUET = Queue(package="buquet", app="with_buquet", worker=(*MANAGE, "buquet", "worker"))
+CELERY_API = Queue(
+    package="buquet",
+    app="with_celery_api",
+    worker=(*BUQUET.worker, f"--processes={CONCURRENCY}"),
+    pool="celery-api",
+)
 HUEY = Queue(package="huey", app="with_huey", worker=(*MANAGE, "run_huey"))
 TASKS_DB = Queue(
     package="django-tasks-db",
@@ -113,15 +123,16 @@ PGQUEUER = Queue(
 )
 
 ROWS = (
-    *(Row("sqlite", queue) for queue in (BUQUET, HUEY, TASKS_DB, Q2, POTATOQ)),
+    *(Row("sqlite", queue) for queue in (BUQUET, CELERY_API, HUEY, TASKS_DB, Q2, POTATOQ)),
     *(Row("redis", queue) for queue in (CELERY_PREFORK, CELERY_THREADS, RQ)),
-    *(Row("postgres", queue) for queue in (BUQUET, TASKS_DB, Q2, PROCRASTINATE, PGQUEUER, POTATOQ)),
+    *(Row("postgres", queue) for queue in (BUQUET, CELERY_API)),
+    *(Row("postgres", queue) for queue in (TASKS_DB, Q2, PROCRASTINATE, PGQUEUER, POTATOQ)),
 )
 
 
 @cache
 def installed(queue: Queue) -> tuple[Path, str]:
     """Return a Python that has the queue and our version of Django, and the queue's version."""
-    if queue == BUQUET:
+    if queue.package == "buquet":
         return Path(sys.executable), version("buquet")
     return install(queue.package, *queue.extras, f"django=={version('django')}")

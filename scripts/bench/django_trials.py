@@ -29,7 +29,7 @@ def speed_trial(project: Project, *, quiet_tasks: int, busy_tasks: int) -> Speed
     # Until every worker has taken a task, some may still be starting up.
     with project.occupied("warm"):
         pass
-    project.wait_for("warm", CONCURRENCY)
+    project.wait_for("warm", project.row.queue.concurrency)
 
     project.submit("quiet", quiet_tasks, gap=1)
     quiet = project.wait_for("quiet", quiet_tasks)

@@ -8,6 +8,7 @@ from scripts.bench import (
     commit,
     cores,
     django,
+    django_celery,
     fleet,
     isolation,
     mechanisms,
@@ -52,6 +53,7 @@ WORKLOADS: dict[str, Measure] = {
     "postgres.polls": postgres.measure_polls,
     **postgres_load.parts(),
     **django.parts(),
+    **django_celery.parts(),
 }
 """All that can be run by name: the groups, and parts of some."""
 

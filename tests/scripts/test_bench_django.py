@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
+
 import pytest
 from attrs import astuple
 
 from scripts.bench import django
 from scripts.bench.django_project import Project, deployed
-from scripts.bench.django_rows import BUQUET, CONCURRENCY, Row
+from scripts.bench.django_rows import BUQUET, CELERY_API, CONCURRENCY, Row
 from scripts.bench.django_stores import Stores
-from scripts.bench.django_trials import Kill, kill_and_replace, speed_trial
+from scripts.bench.django_trials import Kill, Speed, kill_and_replace, speed_trial
 from scripts.bench.groups import WORKLOADS
 from scripts.bench.settings import Settings
 
@@ -30,6 +32,7 @@ def project(tmp_path):
             django.speed,
             [
                 "buquet, PostgreSQL",
+                "buquet, celery-api, PostgreSQL",
                 "django-tasks-db, PostgreSQL",
                 "django-q2, PostgreSQL",
                 "procrastinate, PostgreSQL",
@@ -55,7 +58,7 @@ def test_only_the_chosen_queues_are_installed_and_measured(monkeypatch):
 
     names = on_sqlite(settings, trials=[lambda rows, *_: (row.name for row in rows)])
 
-    assert list(names) == ["buquet, SQLite", "potatoq, SQLite"]
+    assert list(names) == ["buquet, SQLite", "buquet, celery-api, SQLite", "potatoq, SQLite"]
     assert {queue.package for queue in installed} == {"buquet", "potatoq"}
 
 
@@ -66,6 +69,24 @@ def test_row_without_its_server_is_left_out_with_a_message(monkeypatch, tmp_path
 
     assert figures == []
     assert "rq, Redis is left out" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("name", "is_met"), [("django.celery.default", False), ("django.celery.native", True)]
+)
+def test_celery_api_is_compared_with_its_aim(monkeypatch, name, is_met):
+    def fake_trial(row, **_):
+        rate = 600 if row.queue.app == CELERY_API.app else 1000
+        return Speed(tasks_per_second=rate, latency_ms=1, memory_mb=1)
+
+    monkeypatch.setattr(django, "missing", lambda _: None)
+    monkeypatch.setattr(django, "installed", lambda _: ("python", "1.0"))
+    monkeypatch.setattr(django, "deployed", lambda row, _: nullcontext(row))
+    monkeypatch.setattr(django, "speed_trial", fake_trial)
+
+    figures = [figure for figure in WORKLOADS[name](Settings(runs=2)) if figure.aim]
+
+    assert [(figure.runs, figure.is_met) for figure in figures] == [((0.6, 0.6), is_met)] * 2
 
 
 def test_repeated_task_counts_once_and_half_written_note_is_ignored(project, tmp_path):
@@ -83,8 +104,9 @@ def test_task_that_finishes_after_the_wait_does_not_count_as_recovered(project, 
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("store", ["sqlite", "postgres"])
-def test_speed_trial_runs_all_tasks_and_reports_every_metric(store):
-    with Stores() as stores, deployed(Row(store, BUQUET), stores) as project:
+@pytest.mark.parametrize("queue", [BUQUET, CELERY_API], ids=lambda queue: queue.app)
+def test_speed_trial_runs_all_tasks_and_reports_every_metric(queue, store):
+    with Stores() as stores, deployed(Row(store, queue), stores) as project:
         speed = speed_trial(project, quiet_tasks=1, busy_tasks=20)
 
     assert min(astuple(speed)) > 0

@@ -12,6 +12,7 @@ from urllib.parse import urlsplit
 APP = os.environ["BENCH_APP"]
 STORE_URL = os.environ["BENCH_STORE_URL"]
 CONCURRENCY = int(os.environ["BENCH_CONCURRENCY"])
+IS_TUNED = os.environ["BENCH_IS_TUNED"] == "True"
 
 RECOVERY_SECONDS = 60
 """buquet's lease. A queue that waits longer by default would look as if it had lost its tasks."""
@@ -48,6 +49,10 @@ DATABASES = {"default": database | {"CONN_MAX_AGE": 600}}
 match APP:
     case "with_buquet":
         INSTALLED_APPS += ["buquet.contrib.django"]
+    case "with_celery_api":
+        INSTALLED_APPS += ["buquet.contrib.django"]
+        # buquet ignores an old broker. Without this, a mistake would reach Celery's default one.
+        CELERY_BROKER_URL = f"redis+socket://{BASE_DIR / 'no-broker'}"
     case "with_huey":
         INSTALLED_APPS += ["huey.contrib.djhuey"]
         HUEY = {
@@ -76,6 +81,8 @@ match APP:
         if store.scheme == "sqlite":
             # Otherwise, its workers wouldn't sync their commits, as those of the other rows do.
             POTATOQ = {"broker_transport_options": {"durable": True}}
+    case "with_celery" if not IS_TUNED:
+        CELERY_BROKER_URL = f"redis+socket://{store.path}"
     case "with_celery":
         CELERY_BROKER_URL = f"redis+socket://{store.path}"
         CELERY_BROKER_TRANSPORT_OPTIONS = {
