@@ -5,6 +5,7 @@ from __future__ import annotations
 from importlib import import_module
 
 import celery
+
 from buquet.contrib.celery import Celery
 
 # A real project changes its import instead. This way, both rows are sure to run the same code.
