@@ -74,10 +74,7 @@ class CeleryRegistry(Registry):
                 options = {"queue_name": queue_name, "ttl": None}
                 handler = Handler(schedule.task_type, send, options, hooks=self._task_hooks)
                 self.handlers.setdefault(schedule.task_type, handler)
-        routes = [getattr(router, "map", {}) for router in app.amqp.routes]
-        routed = [route.get("queue") for table in routes for route in table.values()]
-        self._queue_names.update(app.amqp.queues, filter(lambda it: isinstance(it, str), routed))
-        self._add_named_queues(())
+        self._add_named_queues(app.amqp.queues)  # routing the tasks has added their queues
 
     def _add_named_queues(self, names: Collection[str]) -> None:
         """Let each task run in each queue, since Celery's calls may choose any."""
