@@ -53,10 +53,11 @@ class Backend(BaseBackend):  # type: ignore[misc]  # Celery has no types
         started_at = clock.monotonic()
         for polls in count():
             meta: Meta = self.get_task_meta(task_id)
+            # This raises the exception of a failed earlier step, as `get` does before it waits.
+            if on_interval and meta["status"] != states.SUCCESS:
+                on_interval()
             if meta["status"] in states.READY_STATES:
                 return meta
-            if on_interval:
-                on_interval()
             if timeout is not None and clock.monotonic() - started_at >= timeout:
                 break
             clock.sleep(backoff_seconds(polls // 2, first=0.01, longest=interval))

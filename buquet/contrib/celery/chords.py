@@ -45,10 +45,10 @@ def use_joins(backend: Any) -> None:
 
 
 def _plan_join(backend: Any, header: tuple[Any, ...], body: Any, **_: Any) -> None:
-    def send() -> None:
-        backend.fallback_chord_unlock(backend.app.GroupResult(*header), body, countdown=None)
-
-    _unsent_join.set(send)
+    group_id, results = header
+    # A generator's tasks get these results' ids only if it is read before they are sent.
+    header_result = backend.app.GroupResult(group_id, list(results))
+    _unsent_join.set(partial(backend.fallback_chord_unlock, header_result, body, countdown=None))
 
 
 @contextmanager

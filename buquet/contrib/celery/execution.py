@@ -73,10 +73,11 @@ def request_of(function: Any, task: Task) -> dict[str, Any]:
     call = decode(task.input or {})
     stored = call.get("request", {})
     celery_id = stored.get("id") or task.headers.get(records.ID_HEADER, task.id)
+    properties = stored.get("properties", {})
     delivery = {
         "exchange": "",
         "routing_key": (task.input or {}).get("queue"),
-        "priority": stored.pop("priority", None),
+        "priority": properties.get("priority"),
         "redelivered": bool(task.lost_count or task.reschedule_count),
     }
     return {
@@ -91,7 +92,7 @@ def request_of(function: Any, task: Task) -> dict[str, Any]:
         "hostname": HOSTNAME,
         "correlation_id": celery_id,
         "delivery_info": delivery,
-        "properties": {"correlation_id": celery_id, "priority": delivery["priority"]},
+        "properties": {"correlation_id": celery_id, **properties},
     }
 
 

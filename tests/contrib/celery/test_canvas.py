@@ -39,6 +39,27 @@ def test_nested_chords_give_their_results_in_order(app_with_each_backend):
     assert result.get() == [8, 115, 3]
 
 
+def test_header_may_be_a_generator(app):
+    tasks = declare_tasks(app)
+
+    result = chord((tasks.echo.s(number) for number in range(5)), tasks.echo.s()).delay()
+    app.worker.drain()
+
+    assert result.get(timeout=0) == [0, 1, 2, 3, 4]
+
+
+def test_frozen_chord_runs_its_body_each_time_it_is_sent(app):
+    tasks = declare_tasks(app)
+    frozen = chord([tasks.echo.s(1)], tasks.total.s())
+    frozen.freeze()
+
+    for _ in range(2):
+        frozen.delay()
+        run_all(app)
+
+    assert tasks.calls.count(("total", [1])) == 2
+
+
 def test_join_waits_for_a_slow_part_without_polling(app, clock):
     tasks = declare_tasks(app)
     slow = tasks.echo.s(1).set(countdown=3600) | tasks.add.s(1)
