@@ -15,7 +15,7 @@ import buquet
 LAZY_PACKAGES = ["buquet", "buquet.testing", "buquet.worker"]
 
 WORKER = {"buquet.worker.worker", "buquet.worker.run", "buquet.worker.scheduler"}
-FRAMEWORKS = {"boto3", "botocore", "django", "flask", "psycopg", "buquet.dashboard"}
+FRAMEWORKS = {"boto3", "botocore", "celery", "django", "flask", "psycopg", "buquet.dashboard"}
 TERMINAL = {"typer", "rich", "buquet.cli"}
 
 REPORT_MODULES = """
@@ -34,6 +34,19 @@ worker = Worker(connect(), threads=1)
 @worker.task("job", isolate=True)
 def job(input):
     pass
+"""
+
+SITE_WORKERS = """
+from django.conf import settings
+settings.configure(INSTALLED_APPS=["buquet.contrib.django"])
+from buquet.contrib.django import tasks, worker
+tasks.task("job")(lambda: None)
+worker.make_worker().run(burst=True)
+
+import flask
+from buquet.contrib.flask import Buquet
+app = flask.Flask("shop")
+Buquet(app).worker(app)
 """
 
 SCRAPE = """
@@ -90,6 +103,14 @@ def test_a_command_for_cron_imports_only_itself(python, queue, tmp_path, command
     commands = {name.rpartition(".")[2] for name in modules if ".cli.commands." in name}
     assert commands == {*expected, "worker"}  # which checks its part of the file
     assert not modules & {*WORKER, *FRAMEWORKS, "prometheus_client", "rich.console"}
+
+
+@pytest.mark.long
+def test_sites_without_celery_import_nothing_of_it(python):
+    [modules] = python("-c", SITE_WORKERS)
+
+    assert {"buquet.contrib.django.worker", "buquet.contrib.flask"} <= modules
+    assert not modules & {"celery", "kombu", "buquet.contrib.celery", "buquet.client.by_name"}
 
 
 @pytest.mark.long

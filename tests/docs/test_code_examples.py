@@ -279,7 +279,10 @@ ELSEWHERE = (
     ROOT / "docs" / "migrating.md",
     ROOT / "docs" / "one-machine.md",
     ROOT / "docs" / "tutorial.md",
-    *(ROOT / "docs" / name for name in ("dashboard.md", "django.md", "observability.md")),
+    *(
+        ROOT / "docs" / name
+        for name in ("celery.md", "dashboard.md", "django.md", "observability.md")
+    ),
 )
 """Their code is run in files and processes of its own."""
 

@@ -102,6 +102,8 @@ CURRENT = [path for path in DOCUMENTS if path != DATED]
 def ours(path: Path) -> str:
     """The part of a document about buquet: in tables of migrating.md, the second column."""
     text = path.read_text("utf-8")
+    if path.name == "celery.md":  # its `task` is Celery's decorator
+        return text.replace("@app.task(", "(")
     if path.name != "migrating.md":
         return text
     return re.sub(r"^\| .*? \| ", "| ", text, flags=re.MULTILINE)

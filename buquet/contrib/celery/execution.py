@@ -50,8 +50,8 @@ class TaskRunner:
         """Run an attempt, and return its state in Celery as the task's output."""
         function = self.function
         task = context.task
-        has_own_limit = "max_retries" in getattr(function, "buquet", {})
-        if task.lost_count > CRASH_RETRIES and not (has_own_limit or function.name == CHORD_JOIN):
+        allowed_kills = getattr(function, "buquet", {}).get("max_retries", CRASH_RETRIES)
+        if task.lost_count > allowed_kills and function.name != CHORD_JOIN:
             raise WorkerLostError(f"Its worker was lost {task.lost_count} times.")
         request = request_of(function, task)
         attempt = Attempt(function.app, context, request, request["id"])

@@ -1,0 +1,73 @@
+"""The examples of the page on Celery run as they stand."""
+
+import re
+import subprocess
+import sys
+
+import pytest
+
+from buquet import connect
+from buquet.contrib.celery.registry import TASK_OPTIONS
+from tests.docs.reading import ROOT, blocks
+from tests.docs.running import run_block
+
+PAGE = ROOT / "docs" / "celery.md"
+
+
+@pytest.fixture
+def folder(tmp_path, monkeypatch):
+    """A folder with the page's modules."""
+    monkeypatch.delenv("DJANGO_SETTINGS_MODULE")
+    monkeypatch.setenv("BUQUET_URL", f"sqlite:///{tmp_path}/queue.db")
+    for code in blocks(PAGE, "python"):
+        name = re.match(r"# (\w+\.py)", code)
+        if name or "def test_" in code:
+            (tmp_path / (name[1] if name else "test_jobs.py")).write_text(code)
+    return tmp_path
+
+
+def python(folder, *arguments):
+    command = [sys.executable, *arguments]
+    return subprocess.run(command, cwd=folder, capture_output=True, text=True, check=True).stdout
+
+
+def test_page_names_every_task_option():
+    text = PAGE.read_text()
+
+    assert [name for name in TASK_OPTIONS if f"`{name}`" not in text] == []
+    assert set(re.findall(r'buquet=\{"(\w+)"', text)) <= set(TASK_OPTIONS)
+
+
+@pytest.mark.long
+def test_first_app_runs_and_is_swept_from_cron(folder):
+    send = "from jobs import add; add.delay(1, 2); add.apply_async((3, 4), expires=0)"
+    python(folder, "-c", send)
+    (folder / ".venv").symlink_to(sys.prefix)
+    cron_command = blocks(PAGE, "")[0].lstrip("* ").replace("/srv/app", str(folder))
+    [worker_command] = [each for each in blocks(PAGE, "sh") if "buquet worker jobs" in each]
+
+    subprocess.run(["sh", "-c", cron_command], check=True)
+    with connect() as queue:
+        assert [task.name for task in queue.list("expired")] == ["jobs.add"]
+        burst = worker_command.replace("buquet ", ".venv/bin/buquet ").strip() + " --burst"
+        subprocess.run(["sh", "-ec", burst], cwd=folder, check=True)
+        run_block(PAGE, "schedule sync", folder)
+
+        assert [task.output["result"] for task in queue.list("completed")] == [3]
+
+
+@pytest.mark.long
+def test_example_of_a_test_passes(folder):
+    assert "1 passed" in python(folder, "-m", "pytest", "-q", "-p", "no:cacheprovider")
+
+
+@pytest.mark.long
+def test_flask_example_serves_celerys_tasks(folder):
+    with (folder / "shop.py").open("a") as file:
+        file.write("\n@celery_app.task\ndef hello(): return 'hello'\n")
+    python(folder, "-c", "from shop import *\nwith app.app_context(): hello.delay()")
+
+    python(folder, "-m", "flask", "--app", "shop", "buquet", "worker", "--burst")
+
+    with connect() as queue:
+        assert [task.output["result"] for task in queue.list()] == ["hello"]
