@@ -38,6 +38,7 @@ lowest_quick_tests=(
 )
 lowest_long_tests=(
     tests/cli/test_{help,exit_codes}.py
+    tests/contrib/celery
     tests/contrib/{test_alembic,test_large_commits,sqlalchemy/test_on_commit,sqlalchemy/test_outbox}.py
     tests/store/postgres/test_{notifications,store}.py
     tests/released/test_surface.py
