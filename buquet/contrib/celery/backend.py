@@ -78,7 +78,7 @@ class Backend(BaseBackend):  # type: ignore[misc]  # Celery has no types
         fields = self._get_result_meta(result, state, traceback, request)
         meta = {name: value for name, value in fields.items() if value is not None}
         attempt = current_attempt(self.app)
-        if attempt and attempt.celery_id == task_id:
+        if attempt and attempt.celery_id == str(task_id):
             meta["at"] = attempt.context.now().timestamp()
             attempt.meta = self._encode_own_state(meta, attempt.context.task)
             if state == states.SUCCESS:
@@ -115,7 +115,7 @@ class Backend(BaseBackend):  # type: ignore[misc]  # Celery has no types
 
     def _get_task_meta_for(self, task_id: str) -> Meta:
         attempt = current_attempt(self.app)
-        if attempt and attempt.celery_id == task_id and attempt.meta:
+        if attempt and attempt.celery_id == str(task_id) and attempt.meta:
             meta = decode(attempt.meta)
         else:
             meta = self._current_meta(records.read(self.app, str(task_id)))

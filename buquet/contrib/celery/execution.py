@@ -72,7 +72,7 @@ def request_of(function: Any, task: Task) -> dict[str, Any]:
     """Return the fields of `self.request`. A schedule's run has none of them stored."""
     call = decode(task.input or {})
     stored = call.get("request", {})
-    celery_id = stored.get("id") or task.headers.get(records.ID_HEADER, task.id)
+    celery_id = str(stored.get("id") or task.headers.get(records.ID_HEADER, task.id))
     properties = stored.get("properties", {})
     delivery = {
         "exchange": "",
@@ -187,7 +187,9 @@ def _soft_time_limit(seconds: float | None) -> Iterator[None]:
 def report_end(function: Any, task: Task) -> None:
     """Tell Celery about a task that has expired, was cancelled, timed out or lost its workers."""
     error = failures.unhandled_error(task)
-    if error is None:
+    # A change of a schedule cancels the runs that it had stored ahead of their time.
+    is_withdrawn = task.scheduled_for and task.cancelled_at and not task.attempt
+    if error is None or is_withdrawn:
         return
     request = Context(request_of(function, task))
     if function.name == CHORD_JOIN:

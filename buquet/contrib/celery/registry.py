@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from fractions import Fraction
 from functools import partial
 from typing import Any
@@ -17,8 +17,6 @@ from buquet.core.calls import type_in_queue
 from buquet.core.model import Task
 from buquet.errors import ConfigurationError, RetryableError
 from buquet.handlers.handler import Handler
-
-NO_TIME_LIMIT_SECONDS = 365 * 86400
 
 TASK_OPTIONS = ("concurrency", "forget_input", "isolate", "limit", "max_retries", "rate")
 """The options of buquet that a task can have, as in `@app.task(buquet={"isolate": True})`."""
@@ -88,18 +86,20 @@ class CeleryRegistry(Registry):
     def _options_of(self, function: Any) -> dict[str, Any]:
         conf = self._app.conf
         own = getattr(function, "buquet", {})
-        if own.keys() - TASK_OPTIONS or getattr(own.get("limit"), "per", None):
+        has_known_options = isinstance(own, Mapping) and own.keys() <= set(TASK_OPTIONS)
+        if not has_known_options or getattr(own.get("limit"), "per", None):
             raise ConfigurationError(
                 f"Task {function.name} has buquet={own!r}, but a Celery task supports only "
                 f"{', '.join(TASK_OPTIONS)}, and no limit with per."
             )
+        time_limit = function.time_limit or conf.task_time_limit
         per_second = 0 if conf.worker_disable_rate_limits else rate(function.rate_limit)
         starts, seconds = Fraction(per_second).limit_denominator(86400).as_integer_ratio()
         return {
             "queue_name": routing.own_queue(self._app, function.name),
             "fair": _queue_of_call,  # Celery's workers take from their queues in turn
             "rate": f"{starts}/{seconds}s" if starts else None,
-            "timeout_seconds": function.time_limit or conf.task_time_limit or NO_TIME_LIMIT_SECONDS,
+            "timeout_seconds": time_limit or routing.NO_TIME_LIMIT_SECONDS,
             "retry_on": RetryableError,
             "ttl": None,  # a Django project's default is meant for its native tasks
             **own,

@@ -16,6 +16,8 @@ from buquet.errors import ConfigurationError
 
 logger = logging.getLogger("buquet.contrib.celery")
 
+NO_TIME_LIMIT_SECONDS = 365 * 86400
+
 MAX_RETRIES_IN_ONE_TASK = 1000
 """Further retries are stored as new tasks."""
 

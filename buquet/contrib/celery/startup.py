@@ -9,6 +9,7 @@ from typing import Any
 
 from attrs import frozen
 from celery import Task, signals
+from celery.app import trace
 from celery.app.defaults import DEFAULTS
 
 from buquet.contrib.celery.backend import Backend
@@ -78,7 +79,7 @@ def start(app: Any) -> None:
     signals.worker_init.send(sender=sender)
     is_main_process = not in_isolated_child.is_set()
     if is_main_process:  # a child forwards its log records
-        _send_logging_signals(app)
+        _set_up_logging(app)
         if problems := list(ignored_settings(app)):
             logger.warning("This Celery app works differently on buquet. %s", " ".join(problems))
     signals.celeryd_after_setup.send(sender=HOSTNAME, instance=sender, conf=app.conf)
@@ -97,8 +98,12 @@ def stop(app: Any) -> None:
         signals.worker_shutdown.send(sender=_Sender(app))
 
 
-def _send_logging_signals(app: Any) -> None:
-    level = logging.root.getEffectiveLevel()
+def _set_up_logging(app: Any) -> None:
+    level = logger.getEffectiveLevel()
+    task_log = logging.getLogger(trace.__name__)
+    # Under --quiet, Celery would still log each task's result.
+    if level > logging.INFO and not task_log.level:
+        task_log.setLevel(level)
     options = {"sender": None, "loglevel": level, "logfile": None, "colorize": False}
     if signals.setup_logging.send(format=app.conf.worker_log_format, **options):
         return

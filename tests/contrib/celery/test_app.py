@@ -156,6 +156,19 @@ def test_settings_without_effect_cause_one_warning_at_startup(
     assert result.get() == 1
 
 
+def test_quiet_worker_does_not_log_results(make_app, sqlite_queue, caplog):
+    caplog.set_level(logging.NOTSET, "celery.app.trace")  # which restores it afterwards
+    caplog.set_level(logging.WARNING, "buquet")
+    caplog.set_level(logging.INFO)
+    app = make_app(sqlite_queue)
+    result = declare_tasks(app).echo.delay("secret")
+
+    app.worker.run(burst=True)
+
+    assert result.get() == "secret"
+    assert caplog.records == []
+
+
 def test_drain_sends_no_worker_signals(app, record_signal):
     started = record_signal("worker_init")
 

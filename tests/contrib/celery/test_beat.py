@@ -86,6 +86,18 @@ def test_retry_of_a_scheduled_run_stays_in_its_task(app, clock):
     assert [task.attempt for task in app.queue.list("completed")] == [2]
 
 
+def test_changing_a_schedule_revokes_nothing(app, record_signal):
+    declare_tasks(app)
+    revoked = record_signal("task_revoked")
+    app.conf.beat_schedule = {"a": {"task": "echo", "schedule": 10}}
+    app.worker.declare_schedules()
+
+    app.queue.schedules.delete("a")
+
+    assert list(app.queue.list("cancelled")) != []
+    assert revoked == []
+
+
 class Sunset(schedule):
     """Stands for solar and other custom schedules."""
 

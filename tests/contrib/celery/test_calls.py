@@ -180,6 +180,15 @@ def test_task_sees_its_request(app):
     assert result.get() == ["one", {"tenant": None}, "celery", "hidden"]
 
 
+@pytest.mark.parametrize("task_id", [7, UUID(int=7)])
+def test_id_need_not_be_a_string(app, task_id):
+    result = declare_tasks(app).echo.apply_async((1,), task_id=task_id)
+    run_all(app)
+
+    assert result.get(timeout=0) == 1
+    assert [task.name for task in app.queue.list()] == ["echo"]
+
+
 def test_reused_id_runs_again_and_gives_the_later_result(app):
     tasks = declare_tasks(app)
 
@@ -327,7 +336,9 @@ def test_forget_input_deletes_the_arguments_and_keeps_the_result(app):
     assert not any(b"hunter2" in store.get(each.key).body for each in walk(store, ""))
 
 
-@pytest.mark.parametrize("own", [{"unique": True}, {"limit": Limit("a", rate="1/s", per="user")}])
+@pytest.mark.parametrize(
+    "own", [True, {"unique": True}, {"limit": Limit("a", rate="1/s", per="user")}]
+)
 def test_unsupported_buquet_option_is_refused(app, own):
     function = declare(app, "sync", buquet=own)(lambda: None)
 

@@ -142,6 +142,16 @@ def test_chord_fails_if_a_sweep_without_the_app_expires_a_part(
     assert list(app.queue.list("pending")) == []
 
 
+def test_join_is_exempt_from_the_apps_time_limit(make_app):
+    app = make_app(task_time_limit=1)
+    tasks = declare_tasks(app)
+
+    chord([tasks.echo.s(1)], tasks.total.s()).delay()
+
+    [join] = app.queue.list(task_type="celery.chord_unlock")
+    assert join.timeout_seconds > 86400
+
+
 def test_cancelled_join_fails_the_body(app):
     tasks = declare_tasks(app)
     result = chord([tasks.echo.s(1)], tasks.total.s()).delay()
