@@ -159,6 +159,11 @@ def test_task_of_killed_workers_runs_again_three_times_and_then_fails(project):
     "sending",
     [
         pytest.param("hold_once.apply_async(['finish'], link_error=record_error.s())", id="task"),
+        pytest.param(
+            "Celery(set_as_current=False).send_task("
+            "'hold_once', ['finish'], link_error=record_error.s())",
+            id="from an app without the task",
+        ),
     ],
 )
 def test_task_with_max_retries_zero_never_runs_twice(project, sending):
