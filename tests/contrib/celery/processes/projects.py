@@ -20,7 +20,8 @@ from buquet import connect
 from tests.support.processes import REPO, await_true
 
 APPS = Path(__file__).parent / "apps"
-PATIENCE_SECONDS = 120
+PATIENCE_SECONDS = 300
+"""After a kill, a join may have to wait for a sweep, which can take minutes."""
 
 
 class Result(NamedTuple):

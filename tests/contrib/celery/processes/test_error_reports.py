@@ -40,6 +40,7 @@ def test_each_unexpected_failure_is_logged_once_and_sent_to_sentry_once(tmp_path
         refusing_port() as port,
         Project(tmp_path, "reporting", LOOPBACK_DSN=f"http://key@127.0.0.1:{port}/1") as project,
     ):
+        project.environment["PYTHONWARNINGS"] = "ignore"  # they wouldn't be JSON
         if loggers == "disabled":
             worker = project.start_worker(DISABLES_LOGGERS="1")
         else:

@@ -49,7 +49,7 @@ def test_soft_time_limit_interrupts_the_sleep_of_an_isolated_task(served):
 
 
 def test_uncaught_soft_time_limit_of_a_call_fails_it(served):
-    call = served.send("hold.s('never opened').set(soft_time_limit=0.5)")
+    call = served.send("hold.s('never opened').set(soft_time_limit=2)")
 
     assert served.await_result(call) == ("FAILURE", "SoftTimeLimitExceeded")
 

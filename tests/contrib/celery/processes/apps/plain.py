@@ -87,7 +87,7 @@ def sleep_in_child(self):
     time.sleep(AN_HOUR)
 
 
-@app.task(soft_time_limit=0.5)
+@app.task(soft_time_limit=2)
 def poll_until_soft_limit():
     try:
         await_gate("never opened")
@@ -95,7 +95,7 @@ def poll_until_soft_limit():
         return "cleaned up"
 
 
-@app.task(soft_time_limit=0.5, buquet=ISOLATED)
+@app.task(soft_time_limit=2, buquet=ISOLATED)
 def sleep_until_soft_limit():
     try:
         time.sleep(AN_HOUR)
