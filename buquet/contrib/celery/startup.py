@@ -85,6 +85,8 @@ def start(app: Any) -> None:
     signals.celeryd_after_setup.send(sender=HOSTNAME, instance=sender, conf=app.conf)
     app.loader.init_worker_process()
     signals.worker_process_init.send(sender=None)
+    # Django's LOGGING disables it by default. Sentry would report buquet's line as a second event.
+    logging.getLogger(trace.__name__).disabled = False
     if is_main_process:
         signals.worker_ready.send(sender=sender)
 
