@@ -92,6 +92,9 @@ class Backend(BaseBackend):  # type: ignore[misc]  # Celery has no types
         self._write_to_note(str(task_id), meta)
 
     def _encode_own_state(self, meta: Meta, task: Task) -> Meta:
+        if task.forget_input:  # result_extended adds the arguments
+            meta.pop("args", None)
+            meta.pop("kwargs", None)
         try:
             return encode(meta)
         except EncodeError:
@@ -115,10 +118,9 @@ class Backend(BaseBackend):  # type: ignore[misc]  # Celery has no types
 
     def _get_task_meta_for(self, task_id: str) -> Meta:
         attempt = current_attempt(self.app)
-        if attempt and attempt.celery_id == str(task_id) and attempt.meta:
-            meta = decode(attempt.meta)
-        else:
-            meta = self._current_meta(records.read(self.app, str(task_id)))
+        meta = _as_meta(attempt.meta) if attempt and attempt.celery_id == str(task_id) else {}
+        if not (meta and _is_final(meta)):  # another process may have stored a state since
+            meta = _latest([meta, self._current_meta(records.read(self.app, str(task_id)))])
         pending: Meta = {
             "status": states.PENDING,
             "result": None,
@@ -129,14 +131,13 @@ class Backend(BaseBackend):  # type: ignore[misc]  # Celery has no types
         return decoded
 
     def _current_meta(self, record: Record) -> Meta:
-        """Return the later of the task's and the note's state, but prefer a final state."""
         task, note = record
         metas = [waiting_out_outages(self.app, partial(self._meta_of, task))] if task else []
         if "state" in note:
             noted = decode(note["state"])
             if not _is_final(noted) or _is_still_at(note["state_of"], task):
                 metas.append(noted)
-        return max(filter(None, metas), key=lambda meta: (_is_final(meta), meta["at"]), default={})
+        return _latest(metas)
 
     def _meta_of(self, task: Task) -> Meta:
         if task.outcome is TaskStatus.COMPLETED:
@@ -207,6 +208,11 @@ def consult_queue_for_unfinished_results(backend: Any) -> None:
 def _as_meta(stored: Any) -> Meta:
     meta = decode(stored) if isinstance(stored, dict) else {}
     return meta if {"status", "at"} <= meta.keys() else {}
+
+
+def _latest(metas: list[Meta]) -> Meta:
+    """Return the latest state, but prefer a final state to a late report of progress."""
+    return max(filter(None, metas), key=lambda meta: (_is_final(meta), meta["at"]), default={})
 
 
 def _is_final(meta: Meta) -> bool:

@@ -50,21 +50,21 @@ def sender_type(queue_name: str) -> str:
     return f"celery.beat:{queue_name}"
 
 
-def queue_of(app: Any, entry: Any) -> Any:
-    """Return the kombu queue of an entry's calls."""
+def route_of(app: Any, entry: Any) -> dict[str, Any]:
+    """Return the options of an entry's calls after routing, with a kombu queue as `queue`."""
     function = app.tasks.get(entry["task"])
     options = _options(function, entry)
     arguments = entry.get("args") or (), entry.get("kwargs") or {}
-    return app.amqp.router.route(options, entry["task"], *arguments, function).get(
-        "queue", app.amqp.default_queue
-    )
+    route = app.amqp.router.route(options, entry["task"], *arguments, function)
+    return {"queue": app.amqp.default_queue, **route}
 
 
 def schedule_of(app: Any, name: str, entry: Any) -> Periodic:
     """Return an entry's schedule. If possible, its runs are the entry's calls themselves."""
     function = app.tasks.get(entry["task"])
     options = _options(function, entry)
-    queue = queue_of(app, entry)
+    route = route_of(app, entry)
+    queue = route["queue"]
     timing: Any = _timing(app, name, schedules.maybe_schedule(entry["schedule"], app=app))
     if isinstance(options.get("expires"), int | float):
         timing["ttl"] = options.pop("expires")
@@ -78,7 +78,7 @@ def schedule_of(app: Any, name: str, entry: Any) -> Periodic:
     if is_plain:
         with suppress(EncodeError):  # an argument is computed for each run
             call = encode({"args": entry.get("args") or [], "kwargs": entry.get("kwargs") or {}})
-            own = routing.call_options(app, function.name, queue, options.get("priority"))
+            own = routing.call_options(app, function.name, queue, route.get("priority"))
             task_type = valid_name(function.name)
             return Periodic(valid_name(name), task_type, call | {"queue": queue.name}, timing | own)
     # With the highest priority, the call doesn't wait behind its queue's backlog twice.

@@ -22,6 +22,7 @@ from celery.utils.time import maybe_timedelta
 from buquet.concurrency.backoff import backoff_seconds
 from buquet.contrib.celery import records
 from buquet.contrib.celery.attempt import Attempt, waiting_out_outages
+from buquet.contrib.celery.backend import Backend
 from buquet.contrib.celery.encoding import decode, encode
 from buquet.core.model import Task
 from buquet.errors import RescheduleError
@@ -39,7 +40,7 @@ _unsent_join: ContextVar[Callable[[], None] | None] = ContextVar("buquet_join", 
 def use_joins(backend: Any) -> None:
     """Replace a result backend's own way to run chords."""
     backend.apply_chord = partial(_plan_join, backend)
-    backend.on_chord_part_return = partial(_store_result_for_join, backend)
+    backend.on_chord_part_return = partial(_store_result_for_join, Backend(backend.app))
     backend.add_to_chord = partial(_add_part, backend.app)
     backend.set_chord_size = lambda *_: None
 
@@ -66,7 +67,10 @@ def sending_join_afterwards() -> Iterator[None]:
 
 
 def _store_result_for_join(backend: Any, request: Any, state: str, result: Any, **_: Any) -> None:
-    """Store the result of a chord's part, even if its task ignores results."""
+    """Store the result of a chord's part in the queue, whatever the app does with its results.
+
+    The part may ignore results, or the app's own backend may drop them before the join runs.
+    """
     if request.id and backend.get_state(request.id) not in states.READY_STATES:
         backend.store_result(request.id, result, state, request=request)
 
@@ -87,7 +91,7 @@ def finished_header(attempt: Attempt) -> list[Any] | None:
     group_id, _body = attempt.request["args"]
     parts = [result_from_tuple(each, app) for each in attempt.request["kwargs"]["result"]]
     added: dict[str, Any] = {}
-    while not (blockers := list(islice(_blockers(app, parts), MAX_JOIN_DEPENDENCIES))):
+    while not (blockers := list(islice(_blockers(Backend(app), parts), MAX_JOIN_DEPENDENCIES))):
         # Parts may add parts until they finish, so this is read only now.
         latest = records.read_note(app, group_id).get("added", {})
         if latest == added:
@@ -108,37 +112,43 @@ def finished_header(attempt: Attempt) -> list[Any] | None:
     raise RescheduleError(backoff_seconds(doublings, first=1, longest=MAX_POLL_SECONDS))
 
 
-def _blockers(app: Any, results: list[Any], earlier: Any = None) -> Iterator[Task | None]:
+def _blockers(backend: Backend, results: list[Any], earlier: Any = None) -> Iterator[Task | None]:
     """Yield the unfinished tasks that these results wait for, last first.
 
-    A result whose task has not been sent waits for its parent, or else for the step `earlier`. If
-    that has failed, the result fails too. None stands for a result without any such task.
+    None stands for a result without any such task. `earlier` is the step before the results that
+    have no parent.
     """
     for result in reversed(results):
-        previous = result.parent or earlier
         if isinstance(result, ResultSet):
-            yield from _blockers(app, result.results, previous)
-        elif not result.ready():
-            task = records.read(app, result.id).task
-            if task and not task.status.is_final:
-                yield task
-            else:
-                yield from _earlier_blockers(app, result, earlier)
+            yield from _blockers(backend, result.results, result.parent or earlier)
+            continue
+        result.backend = backend
+        if result.ready():
+            continue
+        task = records.read(backend.app, result.id).task
+        if task and not task.status.is_final:
+            yield task
+            continue
+        # A kept backend also has the states of earlier steps, and of failed inner chords.
+        result.backend = backend.app.backend
+        if not result.ready():
+            yield from _earlier_blockers(backend, result, earlier)
+        result.backend = backend
 
 
-def _earlier_blockers(app: Any, result: Any, earlier: Any) -> Iterator[Task | None]:
+def _earlier_blockers(backend: Backend, result: Any, earlier: Any) -> Iterator[Task | None]:
+    """Yield what the step before an unsent call waits for. If that has failed, fail the call."""
     previous = [step] if (step := result.parent or earlier) else []
     is_blocked = False
-    for blocker in _blockers(app, previous, earlier if result.parent else None):
+    for blocker in _blockers(backend, previous, earlier if result.parent else None):
         is_blocked = True
         yield blocker
     if is_blocked:
         return
-    for step in _leaves(previous):
-        if step.state in states.PROPAGATE_STATES:
-            app.backend.store_result(result.id, step.result, step.state)
-            return
-    if not result.ready():  # its task may have just finished
+    failed = [step for step in _leaves(previous) if step.state in states.PROPAGATE_STATES]
+    if failed:
+        result.backend.store_result(result.id, failed[0].result, failed[0].state)
+    if not result.ready():
         yield None
 
 

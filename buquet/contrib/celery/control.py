@@ -73,13 +73,14 @@ class Control(celery.app.control.Control):  # type: ignore[misc]  # Celery has n
         app = self.app
         app._registry.declare_all()  # noqa: SLF001 -- their hooks tell Celery of the cancellation
         for celery_id in map(str, as_tuple(task_id)):
-            task = records.read(app, celery_id).task
+            task, note = records.read(app, celery_id)
             if task is None or task.status.is_final:
                 self._revoke_unsent(celery_id)
-                task = records.read(app, celery_id).task  # it may have been sent meanwhile
-            if task is None or task.status.is_final:
+                task, note = records.read(app, celery_id)  # it may have been sent meanwhile
+            if task is None:
                 continue
-            app.queue.cancel_many([task.id], reason="revoked")
+            task_ids = {task.id, *records.all_task_ids(celery_id, note)}
+            app.queue.cancel_many(task_ids, reason="revoked")
             handler = app._registry.handlers.get(task.name)  # noqa: SLF001
             is_isolated = handler and handler.options.get("isolate")
             if terminate and task.status == "running" and not is_isolated:

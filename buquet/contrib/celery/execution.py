@@ -23,6 +23,7 @@ from buquet.contrib.celery.backend import Backend
 from buquet.contrib.celery.encoding import decode, encode
 from buquet.contrib.celery.failures import CHORD_JOIN
 from buquet.core.model import Task
+from buquet.core.texts import count
 from buquet.errors import (
     HandlerOutdated,
     InvalidPayload,
@@ -51,8 +52,9 @@ class TaskRunner:
         function = self.function
         task = context.task
         allowed_kills = getattr(function, "buquet", {}).get("max_retries", CRASH_RETRIES)
-        if task.lost_count > allowed_kills and function.name != CHORD_JOIN:
-            raise WorkerLostError(f"Its worker was lost {task.lost_count} times.")
+        kills = failures.kill_count(task)
+        if kills > allowed_kills and function.name != CHORD_JOIN:
+            raise WorkerLostError(f"Its process has died {count(kills, 'time')}.")
         request = request_of(function, task)
         attempt = Attempt(function.app, context, request, request["id"])
         running.set(attempt)
@@ -78,7 +80,7 @@ def request_of(function: Any, task: Task) -> dict[str, Any]:
         "exchange": "",
         "routing_key": (task.input or {}).get("queue"),
         "priority": properties.get("priority"),
-        "redelivered": bool(task.lost_count or task.reschedule_count),
+        "redelivered": bool(failures.kill_count(task) or task.reschedule_count),
     }
     return {
         "root_id": celery_id,
@@ -87,7 +89,7 @@ def request_of(function: Any, task: Task) -> dict[str, Any]:
         "task": function.name,
         "args": call.get("args", []),
         "kwargs": call.get("kwargs", {}),
-        "retries": stored.get("retries", 0) + task.retry_count - task.lost_count,
+        "retries": stored.get("retries", 0) + failures.retry_count(task),
         "expires": task.expires_at and task.expires_at.isoformat(),
         "hostname": HOSTNAME,
         "correlation_id": celery_id,
@@ -111,7 +113,7 @@ def _trace(function: Any, request: dict[str, Any], kwargs: Any) -> tuple[str, An
 
 def _raise_unless_completed(attempt: Attempt, function: Any, state: str, error: Any) -> None:
     if attempt.retry_delay is not None:
-        retry = RetryableError(str(error or "Retry"), delay=attempt.retry_delay)
+        retry = failures.Retry(str(error or "Retry"), delay=attempt.retry_delay)
         mark_as_logged(retry)
         raise retry from getattr(error, "exc", None)
     if state == states.REJECTED:

@@ -9,9 +9,35 @@ from celery import signals, states
 from celery.app.task import Context
 from celery.exceptions import ChordError, TaskRevokedError, TimeLimitExceeded, WorkerLostError
 
+from buquet.core.error_text import type_and_message
 from buquet.core.model import Task, TaskStatus
+from buquet.errors import RetryableError
 
 CHORD_JOIN = "celery.chord_unlock"
+
+
+class Retry(RetryableError):
+    """Asks for the attempt that `self.retry` has planned."""
+
+
+def version_of_last_replay(task: Task) -> int:
+    """Return a task's version when it was last replayed, or 0."""
+    return max((each.version for each in task.history if each.event == "replayed"), default=0)
+
+
+def kill_count(task: Task) -> int:
+    """Return how often a task's worker or isolated child has died since the last replay."""
+    if not task.retry_count:
+        return task.lost_count
+    since = version_of_last_replay(task)
+    retries = [each for each in task.history if each.event == "retried" and each.version > since]
+    error_types = [type_and_message(each.details.get("error"))[0] for each in retries]
+    return task.lost_count + len(retries) - error_types.count(Retry.__name__)
+
+
+def retry_count(task: Task) -> int:
+    """Return how many of a task's attempts have ended with `self.retry`."""
+    return task.retry_count - kill_count(task)
 
 
 def has_celery_handled_failure(task: Task) -> bool:

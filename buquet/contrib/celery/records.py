@@ -40,11 +40,19 @@ class Record(NamedTuple):
 
 
 def store_call(
-    app: Any, celery_id: str, task_type: str, call: Any, *, sender: str | None, **options: Any
+    app: Any,
+    celery_id: str,
+    task_type: str,
+    call: Any,
+    *,
+    sender: str | None,
+    note: Note,
+    **options: Any,
 ) -> None:
     """Store a call as a task, unless the same sender has stored it already.
 
-    A sender is a task that may run again after a kill. Without one, each call is stored.
+    A sender is a task that may run again after a kill. Without one, each call is stored. `note` is
+    the id's note before the call.
     """
     headers = {ID_HEADER: celery_id} | ({_SENDER_HEADER: sender} if sender else {})
 
@@ -65,6 +73,9 @@ def store_call(
     is_repeat = task and sender and task.headers.get(_SENDER_HEADER) == sender
     if task is None or (task.is_duplicate and not is_repeat):
         task = submit(sender and f"{celery_id} {sender}")
+    elif "tasks" in note and not task.is_duplicate:
+        # The key was free again, so this task's id may be that of an older, pruned task.
+        edit_note(app, celery_id, partial(_with_latest_task, task.id))
     register(app, celery_id, task)
 
 
@@ -74,10 +85,18 @@ def register(app: Any, celery_id: str, task: Task) -> None:
         return
 
     def with_task(note: Note) -> Note:
-        known = note.get("tasks", [])
-        return note if task.id in known else note | {"tasks": [*known, task.id][-_LISTED_TASKS:]}
+        return note if task.id in note.get("tasks", ()) else _with_latest_task(task.id, note)
 
     edit_note(app, celery_id, with_task)
+
+
+def _with_latest_task(task_id: str, note: Note) -> Note:
+    return note | {"tasks": [*note.get("tasks", ()), task_id][-_LISTED_TASKS:]}
+
+
+def all_task_ids(celery_id: str, note: Note) -> list[str]:
+    """Return the ids of all tasks with an id of Celery's. Some may not exist."""
+    return [by_name.first_id_with_key(_KEY_SCOPE, celery_id), *note.get("tasks", ())]
 
 
 def read(app: Any, celery_id: str) -> Record:

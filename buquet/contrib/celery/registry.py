@@ -36,20 +36,15 @@ class CeleryRegistry(Registry):
         self.on_startup(partial(startup.start, app))
         self.on_shutdown(partial(startup.stop, app))
 
-    def declare(self, name: str) -> tuple[str, str]:
-        """Add a task's handler if the app has the task. Return its type, and its own queue."""
+    def declare(self, name: str) -> str:
+        """Add a task's handler if the app has the task, and return its type."""
         task_type = valid_name(name)
-        handler = self._task_handlers.get(task_type)
-        if handler is None:
-            function = self._app.tasks.get(name)
-            if function is None:
-                return task_type, routing.own_queue(self._app, name)
-            options = self._options_of(function)
+        function = self._app.tasks.get(name)
+        if function is not None and task_type not in self._task_handlers:
             runner = execution.TaskRunner(function)
-            handler = Handler(task_type, runner, options, hooks=self._task_hooks)
-            handler = self.handlers.setdefault(task_type, handler)
-            self._task_handlers[task_type] = handler
-        return task_type, handler.queue_name
+            handler = Handler(task_type, runner, self._options_of(function), hooks=self._task_hooks)
+            self._task_handlers[task_type] = self.handlers.setdefault(task_type, handler)
+        return task_type
 
     def declare_all(self) -> None:
         """Add a handler for each task that the app has imported."""
@@ -66,7 +61,7 @@ class CeleryRegistry(Registry):
         for name, entry in beat.entries(app).items():
             schedule = beat.schedule_of(app, name, entry)
             self.schedules[schedule.name] = schedule
-            queue_name = beat.queue_of(app, entry).name
+            queue_name = beat.route_of(app, entry)["queue"].name
             if schedule.task_type == beat.sender_type(queue_name):
                 send = partial(beat.send_entry, app)
                 options = {"queue_name": queue_name, "ttl": None}

@@ -26,7 +26,7 @@ _AFTER_A_KILL = RetryPolicy(max_seconds=8)
 
 
 def own_queue(app: Any, name: str) -> str:
-    """Return the queue of a task's calls, unless they choose another."""
+    """Return the queue that the app routes a task to, which runs the task's schedules."""
     function = app.tasks.get(name)
     options = {"queue": function.queue} if getattr(function, "queue", None) else {}
     with suppress(Exception):  # a router may need the arguments

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import sys
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -12,6 +13,7 @@ from celery import Task, signals
 from celery.app import trace
 from celery.app.defaults import DEFAULTS
 
+from buquet.contrib.celery import beat
 from buquet.contrib.celery.backend import Backend
 from buquet.contrib.celery.execution import HOSTNAME
 from buquet.events.hooks import submit_scope
@@ -119,6 +121,18 @@ def _set_up_logging(app: Any) -> None:
 
 def ignored_settings(app: Any) -> Iterator[str]:
     """Yield a description of each setting, task option or signal that buquet can't honour."""
+    yield from _settings_without_effect(app)
+    if any(app.steps.values()):
+        yield "Bootsteps don't run. Use the signals worker_ready and worker_shutdown."
+    if "django_celery_beat" in sys.modules and beat.is_left_to_workers(app):
+        yield "django-celery-beat's schedules run only if beat_scheduler names its scheduler."
+    for name in _UNSENT_SIGNALS:
+        if getattr(signals, name).receivers:
+            yield f"The signal {name} is never sent."
+    yield from _ignored_task_options(app)
+
+
+def _settings_without_effect(app: Any) -> Iterator[str]:
     advice = _ADVICE_BY_SETTING.copy()
     if isinstance(app.backend, Backend):
         advice |= _ADVICE_BY_RESULT_SETTING
@@ -129,19 +143,17 @@ def ignored_settings(app: Any) -> Iterator[str]:
             yield f"{name} has no effect. {text}"
     if app.conf.broker_transport_options.get("queue_order_strategy") in ("priority", "sorted"):
         yield "queue_order_strategy has no effect. Queues take turns, so give calls a priority."
-    if any(app.steps.values()):
-        yield "Bootsteps don't run. Use the signals worker_ready and worker_shutdown."
-    for name in _UNSENT_SIGNALS:
-        if getattr(signals, name).receivers:
-            yield f"The signal {name} is never sent."
-    yield from _ignored_task_options(app)
 
 
 def _ignored_task_options(app: Any) -> Iterator[str]:
+    own_tasks = [task for name, task in app.tasks.items() if not name.startswith("celery.")]
     is_limited = not app.conf.worker_disable_rate_limits
     checks: dict[str, Callable[[Any], object]] = {
         "A rate_limit applies to each process, so --processes multiplies it": (
             lambda task: is_limited and task.rate_limit
+        ),
+        "A time limit can't interrupt a blocking call without buquet={'isolate': True}": (
+            lambda task: _has_time_limit(task) and not getattr(task, "buquet", {}).get("isolate")
         ),
         "Custom Request and Strategy classes aren't used": (
             lambda task: (task.Request, task.Strategy) != (Task.Request, Task.Strategy)
@@ -154,6 +166,12 @@ def _ignored_task_options(app: Any) -> Iterator[str]:
         ),
     }
     for text, applies in checks.items():
-        if names := sorted(name for name, task in app.tasks.items() if applies(task)):
+        if names := sorted(task.name for task in own_tasks if applies(task)):
             more = f" and {len(names) - 3} more" if len(names) > 3 else ""
             yield f"{text}: {', '.join(names[:3])}{more}."
+
+
+def _has_time_limit(task: Any) -> bool:
+    conf = task.app.conf
+    limits = task.time_limit, task.soft_time_limit, conf.task_time_limit, conf.task_soft_time_limit
+    return any(limits)

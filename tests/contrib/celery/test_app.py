@@ -2,6 +2,8 @@
 
 import logging
 import pickle
+import sys
+from types import ModuleType
 
 import pytest
 from celery import bootsteps, chord
@@ -22,8 +24,6 @@ OLD_BROKER = "redis://127.0.0.1:9/0"
 
 @pytest.fixture
 def _without_django(monkeypatch):
-    import sys
-
     monkeypatch.delitem(sys.modules, "buquet.contrib.django")
 
 
@@ -156,6 +156,23 @@ def test_settings_without_effect_cause_one_warning_at_startup(
     assert result.get() == 1
 
 
+@pytest.mark.parametrize(("own", "count"), [({}, 1), ({"isolate": True}, 0)])
+def test_time_limit_causes_a_warning_unless_the_task_is_isolated(make_app, own, count):
+    app = make_app(task_time_limit=60, task_annotations={"*": {"buquet": own}})
+    declare_tasks(app)
+
+    assert len(list(startup.ignored_settings(app))) == count
+
+
+@pytest.mark.parametrize(("scheduler", "count"), [({}, 1), ({"beat_scheduler": "django"}, 0)])
+def test_django_celery_beat_causes_a_warning_unless_it_is_the_scheduler(
+    make_app, monkeypatch, scheduler, count
+):
+    monkeypatch.setitem(sys.modules, "django_celery_beat", ModuleType("django_celery_beat"))
+
+    assert len(list(startup.ignored_settings(make_app(**scheduler)))) == count
+
+
 def test_quiet_worker_does_not_log_results(make_app, sqlite_queue, caplog):
     caplog.set_level(logging.NOTSET, "celery.app.trace")  # which restores it afterwards
     caplog.set_level(logging.WARNING, "buquet")
@@ -167,6 +184,18 @@ def test_quiet_worker_does_not_log_results(make_app, sqlite_queue, caplog):
 
     assert result.get() == "secret"
     assert caplog.records == []
+
+
+def test_worker_enables_celerys_logger_which_sentry_ignores(
+    make_app, sqlite_queue, caplog, monkeypatch
+):
+    monkeypatch.setattr(logging.getLogger("celery.app.trace"), "disabled", True)
+    app = make_app(sqlite_queue)
+    declare_tasks(app).fail.delay()
+
+    app.worker.run(burst=True)
+
+    assert [record.name for record in caplog.records] == ["celery.app.trace"]
 
 
 def test_drain_sends_no_worker_signals(app, record_signal):

@@ -47,6 +47,14 @@ def test_crontab_uses_the_apps_time_zone(make_app):
     assert (first.hour, first.minute) == (19, 30)
 
 
+def test_runs_have_the_priority_of_their_route(make_app):
+    app = make_app(task_routes={"echo": {"queue": "celery", "priority": 7}})
+    declare_tasks(app)
+    app.conf.beat_schedule = {"a": {"task": "echo", "schedule": 60}}
+
+    assert [saved.priority for saved in app.worker.declare_schedules()] == [7]
+
+
 def test_crontab_needs_both_its_days_to_match(app):
     days = []
     declare(app, "report")(lambda: days.append(app.queue.now()))

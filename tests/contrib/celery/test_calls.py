@@ -13,6 +13,7 @@ from uuid import UUID
 import pytest
 from celery import chord, group
 from celery.app.task import Task
+from celery.exceptions import Reject
 from kombu import Exchange
 from kombu import Queue as BrokerQueue
 from kombu.common import Broadcast
@@ -203,6 +204,35 @@ def test_reused_id_runs_again_and_gives_the_later_result(app):
     assert len(tasks.calls) == 3
 
 
+def test_reused_id_gives_the_latest_result_while_old_tasks_are_pruned(app, clock):
+    tasks = declare_tasks(app)
+
+    for number in range(8):
+        tasks.echo.apply_async((number,), task_id="same")
+        run_all(app)
+        assert app.AsyncResult("same").get() == number
+        clock.advance(hours=10)
+        app.queue.prune(older_than=timedelta(days=1))
+
+
+def test_requeued_or_replayed_task_sends_its_call_again(app):
+    tasks = declare_tasks(app)
+    errors = [ValueError(), Reject(requeue=True)]
+
+    @app.task
+    def send():
+        tasks.echo.apply_async((len(errors),), task_id="same")
+        if errors:
+            raise errors.pop()
+
+    send.delay()
+    run_all(app)
+    app.queue.replay_many(status="failed")
+    run_all(app)
+
+    assert [number for _, number in tasks.calls] == [2, 1, 0]
+
+
 def test_task_may_send_the_same_id_twice(app):
     tasks = declare_tasks(app)
 
@@ -255,6 +285,19 @@ def test_worker_without_names_serves_the_queues_of_routes_and_task_options(make_
     run_all(app)
 
     assert [result.state for result in results] == ["SUCCESS"] * 2
+
+
+@pytest.mark.parametrize("own", [{"task_routes": {"echo": "mail"}}, {"task_default_queue": "mail"}])
+def test_only_the_sender_routes_a_call(app, make_app, own):
+    tasks = declare_tasks(app)
+    make_app(app.queue, **own).send_task("echo")
+    app._registry.load()
+
+    Worker(app.queue, app._registry, queue_names=["celery"]).drain()
+    assert tasks.calls == []
+    Worker(app.queue, app._registry, queue_names=["mail"]).drain()
+
+    assert tasks.calls == [("echo",)]
 
 
 def test_queues_take_turns_and_keep_their_order(make_app, sqlite_queue):
@@ -325,7 +368,8 @@ def test_higher_priority_runs_first_and_only_rabbitmq_users_expect_that(
     assert sum(record.levelno == logging.WARNING for record in caplog.records) == warnings
 
 
-def test_forget_input_deletes_the_arguments_and_keeps_the_result(app):
+def test_forget_input_deletes_the_arguments_and_keeps_the_result(make_app):
+    app = make_app(result_extended=True)
     function = declare(app, "login", buquet={"forget_input": "ended"})(lambda secret: True)
 
     result = function.delay("hunter2")

@@ -84,6 +84,43 @@ def test_chord_gets_results_that_its_parts_ignore(app_with_each_backend):
     assert result.get() == 3
 
 
+def test_chord_outlasts_the_results_in_a_kept_backend(make_app, tmp_path):
+    app = make_app(result_backend=f"file://{tmp_path}")
+    tasks = declare_tasks(app)
+    result = chord([tasks.echo.s(1), tasks.echo.s(2).set(countdown=60)], tasks.total.s()).delay()
+
+    app.worker.drain()
+    result.parent.results[0].forget()  # as Redis does after result_expires
+    run_all(app)
+
+    assert result.result == 3
+
+
+def test_chord_with_reused_ids_gets_the_new_results(app_with_each_backend):
+    app = app_with_each_backend
+    tasks = declare_tasks(app)
+
+    for number in (1, 2):
+        result = chord([tasks.echo.s(number).set(task_id="same")], tasks.total.s()).delay()
+        run_all(app)
+
+        assert result.get() == number
+
+
+def test_chord_fails_if_a_parts_replacement_fails(app_with_each_backend):
+    app = app_with_each_backend
+    tasks = declare_tasks(app)
+
+    @app.task(bind=True)
+    def split(self):
+        raise self.replace(chord([tasks.fail.s()], tasks.total.s()))
+
+    result = chord([split.s()], tasks.total.s()).delay()
+    run_all(app)
+
+    assert "out of stock" in str(result.result)
+
+
 def test_part_can_add_parts_and_replace_itself(app_with_each_backend):
     app = app_with_each_backend
     tasks = declare_tasks(app)

@@ -1,10 +1,12 @@
 """`AsyncResult` follows a task through retries, failures, deadlines and operators' actions."""
 
 import logging
+from contextvars import Context
 from datetime import timedelta
 
 import pytest
 from celery import group
+from celery.contrib.abortable import AbortableAsyncResult, AbortableTask
 from celery.exceptions import (
     Ignore,
     MaxRetriesExceededError,
@@ -159,6 +161,20 @@ def test_state_from_outside_lasts_until_the_task_finishes(app):
     assert result.get() == 1
 
 
+def test_running_task_sees_that_it_was_aborted(app, clock):
+    @app.task(bind=True, base=AbortableTask)
+    def work(self):
+        self.update_state(state="PROGRESS")
+        clock.advance(1)
+        Context().run(AbortableAsyncResult(self.request.id, app=app).abort)
+        return self.is_aborted()
+
+    result = work.delay()
+    run_all(app)
+
+    assert result.get() is True
+
+
 def test_result_can_be_forgotten_by_a_process_whose_clock_is_behind(app, make_app, clock):
     result = declare_tasks(app).echo.delay(1)
     run_all(app)
@@ -270,6 +286,23 @@ def test_killed_workers_task_runs_again_up_to_three_times(app_with_each_backend,
 
     for _ in range(kills):
         lose_worker(app)
+    run_all(app)
+
+    assert result.state == state
+    assert result.result == 0 if state == "SUCCESS" else isinstance(result.result, WorkerLostError)
+
+
+@pytest.mark.parametrize(("deaths", "state"), [(3, "SUCCESS"), (4, "FAILURE")])
+def test_death_of_an_isolated_child_counts_as_a_kill(app, deaths, state):
+    function = declare(app, "work", bind=True, max_retries=None)(lambda self: self.request.retries)
+
+    @app.worker.middleware
+    def die(context):
+        if context.attempt <= deaths:
+            raise RetryableError("The handler's process was killed.")  # as the worker reports it
+        yield
+
+    result = function.delay()
     run_all(app)
 
     assert result.state == state
@@ -392,6 +425,16 @@ def test_revoked_step_of_a_chain_is_not_sent(app_with_each_backend):
     run_all(app)
 
     assert (result.state, tasks.calls) == ("REVOKED", [("echo", 1)])
+
+
+def test_revoke_cancels_every_call_with_the_id(app):
+    tasks = declare_tasks(app)
+    results = [tasks.echo.apply_async(task_id="same") for _ in range(3)]
+
+    results[0].revoke()
+    run_all(app)
+
+    assert tasks.calls == []
 
 
 def test_revoking_a_finished_call_keeps_its_result(app):

@@ -53,9 +53,7 @@ def test_django_project_runs_its_celery_tasks_and_cron_expires_a_late_call(djang
     run_without_app(project, "sweep")
 
     expired = json.loads(run_without_app(project, "list", "--status", "expired", "--json"))
-    assert [(task["id"], task["task_type"]) for task in expired] == [
-        (stored.id, "shop.tasks.send_code")
-    ]
+    assert [(task["id"], task["name"]) for task in expired] == [(stored.id, "shop.tasks.send_code")]
     assert project.result(late) == ("REVOKED", "TaskRevokedError")
     page = dashboard_page(project, stored.id)
     assert "ada@example.org" in page

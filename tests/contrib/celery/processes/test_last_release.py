@@ -54,7 +54,7 @@ def test_last_release_lists_sweeps_copies_and_prunes_calls_and_notes(tmp_path):
         listed = json.loads(run_last_release(source, "-m", "buquet", "list", "--all", "--json"))
         run_last_release(source, "-m", "buquet", "copy", source.url, copy.url)
 
-        assert Counter((task["task_type"], task["status"]) for task in listed) == {
+        assert Counter((task["name"], task["status"]) for task in listed) == {
             ("plain.add", "completed"): 2,
             ("plain.add", "pending"): 2,
             ("plain.add", "expired"): 1,
