@@ -9,10 +9,10 @@ from contextlib import ExitStack
 from functools import partial
 
 from scripts.bench import disk
-from scripts.bench.django_project import deployed
+from scripts.bench.django_project import Project, deployed
 from scripts.bench.django_rows import CONCURRENCY, ROWS, STORES, Row, installed
 from scripts.bench.django_stores import Stores, missing
-from scripts.bench.django_trials import Speed, kill_and_replace, speed_trial
+from scripts.bench.django_trials import kill_and_replace, speed_trial
 from scripts.bench.figures import Beside, Figure
 from scripts.bench.report import number
 from scripts.bench.settings import Settings
@@ -23,33 +23,47 @@ BUSY_TASKS = 1000
 RECOVERY_PATIENCE_SECONDS = 180
 """RQ only counts a job as abandoned after 90 seconds, and looks for such jobs now and then."""
 
-SPEED_COLUMNS = {
+Columns = dict[str, tuple[str, str]]
+"""The title and unit of each field of a trial's result."""
+
+SPEED_COLUMNS: Columns = {
     "tasks_per_second": ("throughput", "tasks/s"),
     "latency_ms": ("start latency at 1 task/s, p50", "ms"),
     "memory_mb": ("workers' memory", "MB"),
 }
-"""The title and unit of each field of `Speed`."""
 
 Trial = Callable[[Sequence[Row], Stores, Settings], Iterator[Figure]]
 
 
 def speed(rows: Sequence[Row], stores: Stores, settings: Settings) -> Iterator[Figure]:
+    """Measure each row's throughput, start latency and memory."""
+    trial = partial(
+        speed_trial, quiet_tasks=settings.sized(QUIET_TASKS), busy_tasks=settings.sized(BUSY_TASKS)
+    )
+    return in_turns(rows, stores, settings, trial=trial, columns=SPEED_COLUMNS)
+
+
+def in_turns(
+    rows: Sequence[Row],
+    stores: Stores,
+    settings: Settings,
+    *,
+    trial: Callable[[Project], object],
+    columns: Columns,
+) -> Iterator[Figure]:
     """Measure the rows in turn, so that whatever disturbs the machine disturbs them all."""
     yield disk.sync(settings)
-    results: dict[Row, list[Speed]] = {row: [] for row in rows}
+    results: dict[Row, list[object]] = {row: [] for row in rows}
     loads = []
     for run in range(1, settings.runs + 1):
         for row in rows:
             with deployed(row, stores) as project:
-                result = speed_trial(
-                    project,
-                    quiet_tasks=settings.sized(QUIET_TASKS),
-                    busy_tasks=settings.sized(BUSY_TASKS),
-                )
-            print(f"run {run} of {settings.runs}: {row.name}: {_summary(result)}", file=sys.stderr)
+                result = trial(project)
+            summary = _summary(result, columns)
+            print(f"run {run} of {settings.runs}: {row.name}: {summary}", file=sys.stderr)
             results[row].append(result)
             loads.append(os.getloadavg()[0])
-    for field, (title, unit) in SPEED_COLUMNS.items():
+    for field, (title, unit) in columns.items():
         cells = []
         for row in rows:
             runs = [getattr(result, field) for result in results[row]]
@@ -118,9 +132,9 @@ def parts() -> dict[str, Callable[[Settings], Iterator[Figure]]]:
     return named
 
 
-def _summary(result: Speed) -> str:
+def _summary(result: object, columns: Columns) -> str:
     return ", ".join(
-        f"{number(getattr(result, field))} {unit}" for field, (_, unit) in SPEED_COLUMNS.items()
+        f"{number(getattr(result, field))} {unit}" for field, (_, unit) in columns.items()
     )
 
 

@@ -11,11 +11,18 @@ from attrs import evolve
 from scripts.bench import django
 from scripts.bench.django_rows import BUQUET, CELERY_API, CELERY_PREFORK, CONCURRENCY, Queue, Row
 from scripts.bench.django_stores import Stores
+from scripts.bench.django_trials import burst_trial
 from scripts.bench.figures import Aim, Figure, at_least, ratios
 from scripts.bench.settings import Settings
 
 PROCESSES = os.cpu_count() or 1
 """Celery's default worker has a process for each core."""
+
+COLUMNS: django.Columns = {
+    "tasks_per_second": ("throughput", "tasks/s"),
+    "cpu_ms": ("workers' CPU time per task", "ms"),
+    "memory_mb": ("workers' memory", "MB"),
+}
 
 Pair = tuple[Row, Row]
 """A row that uses Celery's API on buquet, and the row to compare its throughput with."""
@@ -57,10 +64,11 @@ def beside_native_tasks() -> list[Pair]:
 def compare(
     rows: Sequence[Row], stores: Stores, settings: Settings, *, pairs: Sequence[Pair], aim: Aim
 ) -> Iterator[Figure]:
-    """Run the speed trial, and then give the ratio of each pair's throughputs, run by run."""
-    figures = list(django.speed(rows, stores, settings))
+    """Run the burst trial, and then give the ratio of each pair's throughputs, run by run."""
+    trial = partial(burst_trial, tasks=settings.sized(django.BUSY_TASKS))
+    figures = list(django.in_turns(rows, stores, settings, trial=trial, columns=COLUMNS))
     yield from figures
-    title, unit = django.SPEED_COLUMNS["tasks_per_second"]
+    title, unit = COLUMNS["tasks_per_second"]
     [column] = (figure for figure in figures if figure.unit == unit)
     throughputs = dict(zip(rows, column.beside, strict=True))
     for ours, theirs in pairs:

@@ -89,6 +89,11 @@ class Project:
                 total += process.memory_full_info().pss
         return total
 
+    def cpu_seconds(self) -> float:
+        """Return the CPU time that the workers' live processes have used."""
+        times = [process.cpu_times() for process in self._processes()]
+        return sum(each.user + each.system for each in times)
+
     @contextmanager
     def occupied(self, phase: str) -> Iterator[None]:
         """Keep every worker thread busy with a task, from before the block until it ends."""

@@ -24,27 +24,54 @@ class Speed:
     memory_mb: float
 
 
+@frozen(kw_only=True)
+class Burst:
+    """The result of one burst trial."""
+
+    tasks_per_second: float
+    cpu_ms: float
+    """The workers' CPU time per task, which other work on the machine disturbs far less."""
+    memory_mb: float
+
+
 def speed_trial(project: Project, *, quiet_tasks: int, busy_tasks: int) -> Speed:
     """Submit tasks at one per second, and then as fast as one process can."""
+    _warm_up(project)
+    project.submit("quiet", quiet_tasks, gap=1)
+    quiet = project.wait_for("quiet", quiet_tasks)
+    latency = median(task.started_at - task.submitted_at for task in quiet)
+    return Speed(
+        tasks_per_second=_throughput(project, busy_tasks),
+        latency_ms=1000 * latency,
+        memory_mb=project.memory_bytes() / 1e6,
+    )
+
+
+def burst_trial(project: Project, *, tasks: int) -> Burst:
+    """Submit tasks as fast as one process can. This is short enough to repeat many times."""
+    _warm_up(project)
+    cpu_before = project.cpu_seconds()
+    tasks_per_second = _throughput(project, tasks)
+    return Burst(
+        tasks_per_second=tasks_per_second,
+        cpu_ms=1000 * (project.cpu_seconds() - cpu_before) / tasks,
+        memory_mb=project.memory_bytes() / 1e6,
+    )
+
+
+def _warm_up(project: Project) -> None:
     # Until every worker has taken a task, some may still be starting up.
     with project.occupied("warm"):
         pass
     project.wait_for("warm", project.row.queue.concurrency)
 
-    project.submit("quiet", quiet_tasks, gap=1)
-    quiet = project.wait_for("quiet", quiet_tasks)
-    latency = median(task.started_at - task.submitted_at for task in quiet)
 
-    project.submit("busy", busy_tasks)
-    busy = project.wait_for("busy", busy_tasks)
+def _throughput(project: Project, count: int) -> float:
+    project.submit("busy", count)
+    busy = project.wait_for("busy", count)
     began_at = min(task.submitted_at for task in busy)
     ended_at = max(task.finished_at for task in busy)
-
-    return Speed(
-        tasks_per_second=busy_tasks / (ended_at - began_at),
-        latency_ms=1000 * latency,
-        memory_mb=project.memory_bytes() / 1e6,
-    )
+    return count / (ended_at - began_at)
 
 
 @frozen
