@@ -130,7 +130,7 @@ class CeleryCalls:
             task_type,
             call,
             unique=key,
-            idempotency_scope="celery",
+            idempotency_scope="celery call",
             unique_for=timedelta(days=1),
             on_conflict="return",
             headers={"celery_id": key},

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 
 from buquet.client import by_name
 from buquet.client.by_name import Note
+from buquet.client.submit.unique import CELERY_SCOPE
 from buquet.contrib.celery.attempt import waiting_out_outages
 from buquet.core.model import Task
 from buquet.core.transitions import RESUBMITTED_AS_KEY
@@ -23,7 +24,6 @@ from buquet.errors import UniqueConflict
 NOTE_TYPE = "celery.note"
 ID_HEADER = "celery_id"
 _SENDER_HEADER = "celery_sender"
-_KEY_SCOPE = "celery"
 
 ID_RESERVED_FOR = timedelta(days=1)
 """For how long after a call has finished, a sender that runs again doesn't repeat the call."""
@@ -59,7 +59,7 @@ def store_call(
     def submit(key: str | None) -> Task:
         unique: dict[str, Any] = {
             "unique": key,
-            "idempotency_scope": _KEY_SCOPE,
+            "idempotency_scope": CELERY_SCOPE,
             "unique_for": ID_RESERVED_FOR,
             "on_conflict": "return",
         }
@@ -81,7 +81,7 @@ def store_call(
 
 def register(app: Any, celery_id: str, task: Task) -> None:
     """Make a task the latest with an id, unless it is the first or was registered before."""
-    if task.id in (celery_id, by_name.first_id_with_key(_KEY_SCOPE, celery_id)):
+    if task.id in (celery_id, by_name.first_id_with_key(CELERY_SCOPE, celery_id)):
         return
 
     def with_task(note: Note) -> Note:
@@ -96,7 +96,7 @@ def _with_latest_task(task_id: str, note: Note) -> Note:
 
 def all_task_ids(celery_id: str, note: Note) -> list[str]:
     """Return the ids of all tasks with an id of Celery's. Some may not exist."""
-    return [by_name.first_id_with_key(_KEY_SCOPE, celery_id), *note.get("tasks", ())]
+    return [by_name.first_id_with_key(CELERY_SCOPE, celery_id), *note.get("tasks", ())]
 
 
 def read(app: Any, celery_id: str) -> Record:
@@ -107,7 +107,7 @@ def read(app: Any, celery_id: str) -> Record:
 
 def _latest_task(queue: Any, celery_id: str, note: Note) -> Task | None:
     task = by_name.task_or_none(queue, note["tasks"][-1]) if "tasks" in note else None
-    task = task or by_name.latest_with_key(queue, _KEY_SCOPE, celery_id)
+    task = task or by_name.latest_with_key(queue, CELERY_SCOPE, celery_id)
     task = task or by_name.task_or_none(queue, celery_id)  # a schedule's run has buquet's own id
     while task and (copy_id := task.history[-1].details.get(RESUBMITTED_AS_KEY)):
         copy = by_name.task_or_none(queue, copy_id)

@@ -14,12 +14,24 @@ from buquet.client.registry import Registry
 from buquet.contrib.celery import beat, execution, routing, startup
 from buquet.contrib.celery.encoding import valid_name
 from buquet.core.calls import type_in_queue
-from buquet.core.model import Task
+from buquet.core.model import Task, cached
 from buquet.errors import ConfigurationError, RetryableError
 from buquet.handlers.handler import Handler
+from buquet.handlers.tenants import tenant_of_type
 
 TASK_OPTIONS = ("concurrency", "forget_input", "isolate", "limit", "max_retries", "rate")
 """The options of buquet that a task can have, as in `@app.task(buquet={"isolate": True})`."""
+
+
+class _TaskHandler(Handler):
+    """Makes each queue a tenant, since Celery's workers take from their queues in turn."""
+
+    @cached
+    def default_tenant(self) -> str:
+        """The default queue needs no tenant, which spares apps with one queue the bookkeeping."""
+        runner: Any = self.function
+        is_default = self.queue_name == runner.function.app.conf.task_default_queue
+        return "" if is_default else tenant_of_type(f"celery queue {self.queue_name}")
 
 
 class CeleryRegistry(Registry):
@@ -42,7 +54,8 @@ class CeleryRegistry(Registry):
         function = self._app.tasks.get(name)
         if function is not None and task_type not in self._task_handlers:
             runner = execution.TaskRunner(function)
-            handler = Handler(task_type, runner, self._options_of(function), hooks=self._task_hooks)
+            options = self._options_of(function)
+            handler = _TaskHandler(task_type, runner, options, hooks=self._task_hooks)
             self._task_handlers[task_type] = self.handlers.setdefault(task_type, handler)
         return task_type
 
@@ -92,7 +105,7 @@ class CeleryRegistry(Registry):
         starts, seconds = Fraction(per_second).limit_denominator(86400).as_integer_ratio()
         return {
             "queue_name": routing.own_queue(self._app, function.name),
-            "fair": _queue_of_call,  # Celery's workers take from their queues in turn
+            "fair": False,
             "rate": f"{starts}/{seconds}s" if starts else None,
             "timeout_seconds": time_limit or routing.NO_TIME_LIMIT_SECONDS,
             "retry_on": RetryableError,
@@ -104,7 +117,3 @@ class CeleryRegistry(Registry):
         if handler := self._task_handlers.get(task.name):
             runner: Any = handler.function
             execution.report_end(runner.function, task)
-
-
-def _queue_of_call(call: Any) -> object:
-    return call.get("queue") if isinstance(call, dict) else None
