@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterable
 from attrs import define, field
 
 from buquet.concurrency.fork import Forkable, watch_forks
-from buquet.core.calls import describe_type, type_in_queue
+from buquet.core.calls import describe_type, queue_in_type, type_in_queue
 from buquet.core.model import Task
 from buquet.errors import ConfigurationError, HandlerOutdated, StoreError
 from buquet.handlers.handler import Handler
@@ -168,8 +168,9 @@ def warn_of_unhandled(types: set[str], known: set[str]) -> None:
         known.add(task_type)
         _poller_logger.warning(
             "Found tasks of type %r, for which this worker has no handler. Leaving them to "
-            "other workers. To run them here, import the module that defines their handler.",
+            "other workers. To run them here, import the module that defines their handler%s.",
             describe_type(task_type),
+            ", and declare or name that queue" if queue_in_type(task_type) else "",
         )
 
 

@@ -658,6 +658,7 @@ def test_each_task_outcome_is_reported_once(scene, end, script, caplog):
 def test_the_table_has_a_script_for_each_way_to_end():
     module = ast.parse(inspect.getsource(transitions))
     functions = {each.name: each for each in module.body if isinstance(each, ast.FunctionDef)}
+    del functions["write_note"]  # a note is never unfinished, so it doesn't end
 
     def ends(name):
         for call in ast.walk(functions[name]):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from contextlib import suppress
 from typing import Any
 
@@ -11,6 +12,8 @@ from django.conf import settings
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 
+from buquet.client.sandbox import is_test_run
+from buquet.contrib import celery_store_warning
 from buquet.contrib.django.config import QueueConfig
 from buquet.contrib.django.loading import import_tasks, import_urls
 from buquet.contrib.django.queues import queue_opened, real_store_locations
@@ -18,10 +21,12 @@ from buquet.contrib.django.site import (
     HAS_DJANGO_TASKS,
     backend_of,
     backend_settings,
+    get_queues,
     tasks,
     usable_backends,
 )
 from buquet.contrib.django.worker import register_site_with_queue
+from buquet.errors import ConfigurationError
 
 
 class BuquetConfig(AppConfig):  # type: ignore[misc]  # Django has no types
@@ -35,6 +40,7 @@ class BuquetConfig(AppConfig):  # type: ignore[misc]  # Django has no types
         real_store_locations()
         checks.register(check_time_zones)
         checks.register(check_url_setting)
+        checks.register(check_celery_store)
         queue_opened.connect(register_site_with_queue)
         if HAS_DJANGO_TASKS:
             # Django checks TASKS only in a process that has imported its tasks.
@@ -77,6 +83,17 @@ def check_url_setting(**_: Any) -> list[checks.CheckMessage]:
     hint = "Set the environment variable BUQUET_URL, or 'url' in the OPTIONS of TASKS."
     # The site's own code may read it, and a warning would fail `check --fail-level WARNING`.
     return [checks.Info(text, hint=hint, id="buquet.I001")]
+
+
+def check_celery_store(**_: Any) -> list[checks.CheckMessage]:
+    """Warn if the site's Celery app names a store that none of the site's queues has."""
+    if "buquet.contrib.celery" not in sys.modules:
+        return []
+    with suppress(ConfigurationError, ImproperlyConfigured):  # any use of the queue reports it
+        texts = [celery_store_warning(queue) for queue in get_queues().values()]
+        if all(texts) and not is_test_run():  # whose queues are in memory
+            return [checks.Warning(texts[0], id="buquet.W004")]
+    return []
 
 
 def check_time_zones(**_: Any) -> list[checks.CheckMessage]:

@@ -38,7 +38,7 @@ from buquet.client.queue import Queue, connect
 from buquet.client.registry import Registry
 from buquet.client.submit import slow_loops
 from buquet.concurrency.fork import renew_lock_after_fork
-from buquet.contrib import celery_worker_parts, protect_queues_from_alembic
+from buquet.contrib import celery_store_warning, celery_worker_parts, protect_queues_from_alembic
 from buquet.contrib.flask.loading import load_app, pass_app_to_children
 from buquet.errors import ConfigurationError
 from buquet.events.hooks import as_worker_thread, has_caller
@@ -418,6 +418,8 @@ def _command(script: ScriptInfo, arguments: tuple[str, ...]) -> None:
 
     extension = current_app.extensions["buquet"]
     queue = extension.queue
+    if warning := celery_store_warning(queue):
+        logger.warning("%s", warning)
     click.get_current_context().with_resource(sandbox.children_confined_to(queue))
     pass_app_to_children(script)
     os.environ["BUQUET_URL"] = full_url_of(queue.store)

@@ -1,6 +1,7 @@
 """The app finds its store, never uses a broker, and says what it can't do."""
 
 import logging
+import os
 import pickle
 import sys
 from types import ModuleType
@@ -12,6 +13,7 @@ from flask import Flask
 from buquet import ConfigurationError
 from buquet.contrib.celery import Celery, startup
 from buquet.contrib.django import get_queue
+from buquet.contrib.django.apps import check_celery_store
 from buquet.contrib.django.worker import make_worker
 from buquet.contrib.flask import Buquet
 from buquet.process.loading import load_worker
@@ -89,14 +91,17 @@ def test_django_worker_runs_celerys_tasks_on_one_thread(make_app):
     assert (worker.settings.threads, make_worker(threads=4).settings.threads) == (1, 4)
 
 
-def test_django_worker_leaves_an_app_on_another_store_alone(make_app, url, caplog):
+def test_django_warns_of_an_app_on_another_store_and_leaves_it_alone(make_app, url, monkeypatch):
+    monkeypatch.setattr("buquet.contrib.django.apps.is_test_run", lambda: False)
+    make_app(broker_url=OLD_BROKER)
+    assert check_celery_store() == []
     declare_tasks(make_app(broker_url=url))
 
     worker = make_worker()
 
     assert "add" not in worker.task_types
     assert worker.settings.threads == 8
-    assert "this command doesn't use" in caplog.text
+    assert [message.id for message in check_celery_store()] == ["buquet.W004"]
 
 
 def test_flask_worker_runs_celerys_tasks_from_the_extensions_queue(make_app, url):
@@ -112,6 +117,20 @@ def test_flask_worker_runs_celerys_tasks_from_the_extensions_queue(make_app, url
     with site.app_context(), extension.queue:
         assert result.get() == 3
         assert len(list(extension.queue.list("completed"))) == 2
+
+
+def test_flask_command_warns_of_an_app_on_another_store(
+    make_app, url, tmp_path, caplog, monkeypatch
+):
+    monkeypatch.setattr(os, "environ", os.environ.copy())  # the command sets variables
+    site = Flask("shop")
+    site.config["BUQUET_URL"] = url
+    Buquet(site)
+    make_app(broker_url=f"sqlite:///{tmp_path}/celery.db")
+
+    site.test_cli_runner().invoke(args=["buquet", "--help"])
+
+    assert "neither run nor show Celery's tasks" in caplog.text
 
 
 @pytest.mark.parametrize(
