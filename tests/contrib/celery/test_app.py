@@ -8,12 +8,14 @@ from types import ModuleType
 
 import pytest
 from celery import bootsteps, chord
+from django.test import override_settings
 from flask import Flask
 
 from buquet import ConfigurationError
 from buquet.contrib.celery import Celery, startup
 from buquet.contrib.django import get_queue
 from buquet.contrib.django.apps import check_celery_store
+from buquet.contrib.django.config import BACKEND_PATH
 from buquet.contrib.django.worker import make_worker
 from buquet.contrib.flask import Buquet
 from buquet.process.loading import load_worker
@@ -89,6 +91,16 @@ def test_django_worker_runs_celerys_tasks_on_one_thread(make_app):
     assert app.queue is get_queue()
     assert result.get() == 3
     assert (worker.settings.threads, make_worker(threads=4).settings.threads) == (1, 4)
+
+
+def test_djangos_immediate_mode_runs_celerys_tasks(make_app):
+    tasks = declare_tasks(make_app(broker_url=OLD_BROKER))
+    backend = {"BACKEND": BACKEND_PATH, "OPTIONS": {"immediate": True}}
+
+    with override_settings(TASKS={"default": backend}):
+        header = [tasks.echo.s(1) | tasks.add.s(1), tasks.echo.s(3)]
+
+        assert chord(header, tasks.total.s()).delay().result == 5
 
 
 def test_django_warns_of_an_app_on_another_store_and_leaves_it_alone(make_app, url, monkeypatch):
