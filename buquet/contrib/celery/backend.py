@@ -20,7 +20,7 @@ from kombu.exceptions import EncodeError
 
 from buquet.concurrency.backoff import backoff_seconds
 from buquet.contrib.celery import failures, records
-from buquet.contrib.celery.attempt import current_attempt, waiting_out_outages
+from buquet.contrib.celery.attempt import Attempt, current_attempt, waiting_out_outages
 from buquet.contrib.celery.encoding import decode, encode
 from buquet.contrib.celery.records import Record
 from buquet.core.model import Task, TaskStatus
@@ -80,7 +80,7 @@ class Backend(BaseBackend):  # type: ignore[misc]  # Celery has no types
         attempt = current_attempt(self.app)
         if attempt and attempt.celery_id == str(task_id):
             meta["at"] = attempt.context.now().timestamp()
-            attempt.meta = self._encode_own_state(meta, attempt.context.task)
+            attempt.meta = self._encode_own_state(meta, attempt)
             if state == states.SUCCESS:
                 return
             # An errback is another task, which may read the state before this attempt has ended.
@@ -91,7 +91,8 @@ class Backend(BaseBackend):  # type: ignore[misc]  # Celery has no types
                     return
         self._write_to_note(str(task_id), meta)
 
-    def _encode_own_state(self, meta: Meta, task: Task) -> Meta:
+    def _encode_own_state(self, meta: Meta, attempt: Attempt) -> Meta:
+        task = attempt.context.task
         if task.forget_input:  # result_extended adds the arguments
             meta.pop("args", None)
             meta.pop("kwargs", None)
@@ -99,10 +100,10 @@ class Backend(BaseBackend):  # type: ignore[misc]  # Celery has no types
             return encode(meta)
         except EncodeError:
             # Without a result backend, Celery never serializes a result, so any value is fine.
-            if self.app.conf.result_backend or self.app.backend_cls:
+            if self.app.conf.result_backend or self.app.backend_cls or "chord" in attempt.request:
                 raise
             _warn_of_dropped_result(task.name)
-            del meta["result"]
+            meta.pop("result", None)
             return encode(meta)
 
     def _write_to_note(self, celery_id: str, meta: Meta) -> None:

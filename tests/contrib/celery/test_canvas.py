@@ -137,6 +137,15 @@ def test_part_can_add_parts_and_replace_itself(app_with_each_backend):
     assert result.get() == [12, 11, 10]
 
 
+def test_part_whose_result_is_not_json_fails_the_chord(app):
+    make = declare(app, "make")(lambda: {1})
+
+    result = chord([make.s()], declare_tasks(app).echo.s()).delay()
+    run_all(app)
+
+    assert "not JSON serializable" in str(result.result)
+
+
 def test_body_names_a_part_as_its_parent(app):
     body = declare(app, "body", bind=True)(lambda self, _: self.request.parent_id)
 
