@@ -328,14 +328,17 @@ def holding(lock: threading.Condition) -> Iterator[None]:
             is_held.set()
             is_over.wait(30)
 
+    pid = os.getpid()
     thread = threading.Thread(target=hold)
     thread.start()
     is_held.wait(30)
     try:
         yield
     finally:
-        is_over.set()
-        thread.join()
+        # In a forked child, the lost thread may still hold the event's own lock.
+        if os.getpid() == pid:
+            is_over.set()
+            thread.join()
 
 
 def test_a_process_that_a_startup_hook_forked_is_no_second_worker(world: World) -> None:
