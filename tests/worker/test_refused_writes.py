@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import threading
 from typing import Any
 
 import pytest
@@ -12,7 +13,9 @@ from buquet.core.keys import BATCHES
 from buquet.store import Conflict
 from buquet.testing import FaultyStore
 from buquet.testing.faults import Call
-from tests.support.helpers import World, work
+from buquet.worker.claim.claims import Claims
+from buquet.worker.run.poller import Poller
+from tests.support.helpers import World, wait_until, work
 
 WORDS = "The store answered 507: InsufficientStorage"
 
@@ -82,6 +85,38 @@ def test_burst_with_refused_claims_ends_with_the_store_error(world: World, store
         world.worker(world.queue(store, seed=2)).run(burst=True)
 
     assert set(world.statuses().values()) == {TaskStatus.PENDING}
+
+
+def test_burst_raises_for_a_claim_that_is_refused_while_it_checks_for_errors(
+    world: World, store: Refusing, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    world.queue().submit("ok")
+    worker = world.worker(world.queue(store, seed=2))
+    is_claiming, has_checked = threading.Event(), threading.Event()
+    put, is_done, problem = store.put, Poller._is_burst_done, Claims.problem
+
+    def put_after_the_check(key, body, **conditions):
+        if key.startswith(BATCHES):
+            is_claiming.set()
+            assert has_checked.wait(30)
+        return put(key, body, **conditions)
+
+    def check_during_the_claim(self):
+        assert is_claiming.wait(30)
+        return is_done(self)
+
+    def check_and_stall(self, **options):
+        found = problem(self, **options)
+        has_checked.set()
+        wait_until(worker._run.dispatcher.is_idle)
+        return found
+
+    monkeypatch.setattr(store, "put", put_after_the_check)
+    monkeypatch.setattr(Poller, "_is_burst_done", check_during_the_claim)
+    monkeypatch.setattr(Claims, "problem", check_and_stall)
+
+    with pytest.raises(StoreError, match="507"):
+        worker.run(burst=True)
 
 
 def test_a_result_waits_for_as_long_as_the_store_refuses_it(world: World, store: Refusing) -> None:

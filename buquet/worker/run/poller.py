@@ -192,6 +192,8 @@ class Poller:
         self.poll_once()
         if self._dispatcher.reads != reads or not self._has_nothing_to_do():
             return False
+        if problem := self._claims.problem():  # a claim may have failed since the first check
+            raise problem
         if problems := list(self.problems.values()):
             raise problems[0]  # a failed scan may have missed due tasks
         return not self._just_submitted.wait()
