@@ -10,6 +10,8 @@ from buquet.contrib.django.outbox import table
 
 @contextmanager
 def outbox_installed(databases=("default", "other")):
+    # An earlier test may have cached the table of another server with the same name.
+    table._databases_with_table.clear()
     with modify_settings(INSTALLED_APPS={"append": "buquet.contrib.django.outbox"}):
         for database in databases:
             if not table.exists(database):
