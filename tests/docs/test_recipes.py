@@ -1,16 +1,18 @@
 """Each recipe, taken word for word and without the others, does what it promises."""
 
+import itertools
 import logging
 import re
 import socket
 import threading
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from types import SimpleNamespace
 
 import pytest
 
-from buquet import PermanentError, Queue, RetryPolicy, Worker
+from buquet import PermanentError, Queue, RescheduleError, RetryPolicy, Worker
 from buquet.store import MemoryStore
 from buquet.store.prices import price_of
 from buquet.testing import FakeClock
@@ -129,6 +131,170 @@ def test_a_group_is_counted_and_cancelled_while_it_runs(follow):
 
     assert recipe.count_group("may", recipe.began_at) == {"completed": 20, "cancelled": 230}
     assert recipe.queue.get(other.id).status == "completed"
+
+
+CRAWL = "A callback for a group that grows"
+HOME = "https://example.org/"
+SITE = {
+    HOME: [HOME, "a", "a", "b"],
+    "a": [HOME, "b", "c"],
+    "b": ["a", "c"],
+    "c": ["d"],
+    "d": ["e", HOME],
+    "e": ["c"],
+}
+"""The links of each page, with cycles, a repeated link and pages that are found twice."""
+
+
+def crawl(recipe, *, raises=lambda context: None):
+    """Finish the crawl, and return the pages' statuses as each run of the callback saw them.
+
+    Each page is held until no join can run, so a callback that doesn't wait for it comes early.
+    `raises` returns the exception, if any, with which an attempt fails after it has submitted.
+    """
+    queue = recipe.queue
+    seen = []
+    runs = itertools.count()
+
+    @recipe.tasks.middleware
+    def watch(context):
+        if next(runs) > 100:
+            raise PermanentError("The crawl doesn't end.")
+        if context.task.name == "recipe.visit":
+            queue.pause("recipe.visit")
+        if context.task.name == "recipe.crawl_finished":
+            pages = [task for task in queue.list() if task.name == "recipe.visit"]
+            seen.append(sorted((page.input["url"], page.status) for page in pages))
+        yield
+        if error := raises(context):
+            raise error
+
+    @recipe.tasks.on_retry
+    def skip_the_wait(task):
+        queue.run_now(task.id)
+
+    recipe.worker.drain()
+    while queue.paused():
+        queue.resume("recipe.visit")
+        for task in [each for each in queue.list("pending") if each.reschedule_count]:
+            skip_the_wait(task)
+        recipe.worker.drain()
+    assert not list(queue.list(["pending", "running"]))
+    return seen
+
+
+def test_callback_runs_once_after_crawl_with_cycles(follow):
+    recipe = follow(CRAWL, fetch_links=SITE.get)
+
+    seen = crawl(recipe)
+
+    assert seen == [[(url, "completed") for url in sorted(SITE)]]
+
+
+def test_callback_runs_once_if_pages_and_joins_are_retried_after_submitting(follow):
+    recipe = follow(CRAWL, fetch_links=SITE.get)
+
+    def fail_first_attempt(context):
+        if context.attempt == 1 and context.task.name != "recipe.crawl_finished":
+            return ConnectionError()
+        return None
+
+    seen = crawl(recipe, raises=fail_first_attempt)
+
+    assert seen == [[(url, "completed") for url in sorted(SITE)]]
+
+
+@pytest.mark.parametrize(
+    ("error", "status"),
+    [
+        (PermanentError(), "failed"),
+        (ConnectionError(), "completed"),
+        (RescheduleError(delay_seconds=0), "completed"),
+    ],
+)
+def test_callback_waits_for_children_that_only_a_failed_attempt_submitted(follow, error, status):
+    links = SITE.copy()  # a retry finds that the page has lost its links
+    recipe = follow(CRAWL, fetch_links=lambda url: links.pop(url, []))
+    errors = {"c": error}
+
+    seen = crawl(recipe, raises=lambda context: errors.pop(context.task.input.get("url"), None))
+
+    assert seen == [[(url, status if url == "c" else "completed") for url in sorted(SITE)]]
+
+
+def test_crawl_continues_when_failed_join_is_replayed(follow):
+    recipe = follow(CRAWL, fetch_links=SITE.get)
+    errors = [PermanentError()]
+
+    @recipe.tasks.middleware
+    def fail_first_join(context):
+        if context.task.name == "recipe.join_pages" and errors:
+            raise errors.pop()
+        yield
+
+    seen = crawl(recipe)
+    assert seen == []
+
+    (join,) = recipe.queue.list("failed")
+    recipe.queue.replay(join.id)
+    recipe.worker.drain()
+
+    assert seen == [[(url, "completed") for url in sorted(SITE)]]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("failures", [0, 1])
+def test_tasks_share_a_write_and_complete_only_after_it_succeeds(follow, failures):
+    calls, written, returned_early = [], set(), []
+
+    def wait_for_every_thread(seconds):
+        wait_until(lambda: len(recipe.gathered) >= 4)
+
+    def insert_rows(rows):
+        calls.append(rows)
+        if len(calls) <= failures:
+            raise ConnectionError
+        written.update(rows)
+
+    recipe = follow("Many tasks per call", sleep=wait_for_every_thread, insert_rows=insert_rows)
+
+    @recipe.tasks.middleware
+    def check_row_is_written(context):
+        yield
+        if context.task.input["row"] not in written:
+            returned_early.append(context.task.id)
+
+    save = recipe.save_row.using(retry_policy=RetryPolicy(0.01))
+    ids = [task.id for task in save.submit_many([{"row": row} for row in range(12)])]
+    with recipe.writer, running(Worker(recipe.queue, recipe.tasks, threads=4)):
+        ended = recipe.queue.wait(ids, timeout=30)
+
+    assert not returned_early
+    assert {task.status for task in ended} == {"completed"}
+    assert [len(rows) for rows in calls] == [4] * (3 + failures)
+    attempts = {task.input["row"]: task.attempt for task in ended}
+    assert attempts == Counter(row for rows in calls for row in rows)
+
+
+@pytest.mark.long
+def test_row_that_arrives_during_a_write_waits_for_the_next_write(follow):
+    is_writing = threading.Event()
+
+    def insert_rows(rows):
+        if rows != ["first"]:
+            raise PermanentError
+        is_writing.set()
+        wait_until(lambda: recipe.gathered)
+
+    recipe = follow("Many tasks per call", insert_rows=insert_rows)
+
+    with recipe.writer, running(recipe.worker):
+        first = recipe.save_row.submit("first")
+        assert is_writing.wait(30)
+        late = recipe.save_row.submit("late")
+        ended = recipe.queue.wait([first.id, late.id], timeout=30)
+
+    assert [task.status for task in ended] == ["completed", "failed"]
 
 
 def test_tasks_that_run_together_each_get_their_own_log_lines(follow, monkeypatch):
