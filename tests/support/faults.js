@@ -25,6 +25,10 @@ function contrast(element, colour) {
   return (light + 0.05) / (dark + 0.05);
 }
 
+// Django's admin fades the colours of links, sometimes also while its style sheets load. Halfway
+// through, a link's text can have nearly the colour of its background.
+for (const animation of document.getAnimations()) animation.finish();
+
 const faults = [];
 
 function judge(element, colour, text) {

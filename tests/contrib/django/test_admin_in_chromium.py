@@ -106,3 +106,23 @@ def test_user_without_view_permission_cannot_reach_tasks(
     assert "permission to view or edit anything" in window.text
     window.open(f"{url}buquet/task/default")
     assert "403 Forbidden" in window.text
+
+
+@pytest.mark.parametrize(
+    ("start", "end", "faults"), [("white", "black", []), ("black", "white", ["contrast 1.0: all"])]
+)
+def test_contrast_is_measured_at_the_end_of_a_transition(
+    window: Chromium, start: str, end: str, faults: list[str]
+) -> None:
+    link = f"<a style='color: {start}; transition: color 3600s'>all</a>"
+    window.open(f"data:text/html,<p class=buquet style='background: white'>{link}")
+    window.complaints()  # discard those about an earlier test's pages
+
+    window.run(
+        "const link = document.querySelector('a');"
+        "getComputedStyle(link).color;"  # a transition needs a computed colour to start from
+        "link.style.color = arguments[0]",
+        end,
+    )
+
+    assert window.faults() == faults
