@@ -372,8 +372,16 @@ class Contention(StoreError):
     """The contended batch."""
     tries: int
     """How many times the change was tried."""
+    order_key: str | None = field(default=None, init=False)
+    """The order key, if a submit has failed because that key is too busy."""
 
     def __str__(self) -> str:
+        if self.order_key:
+            return (
+                f"The order key {self.order_key!r} is too busy: other processes changed its tasks "
+                f"first, {self.tries} times in a row. The task was not stored. Try again, or use "
+                "submit_many."
+            )
         return (
             f"Other processes changed batch {self.batch_id!r} first, {self.tries} times in a row. "
             "Nothing was written; try again."

@@ -82,7 +82,7 @@ class Selector:
     retrying: Annotated[
         bool, flag("--retrying", "Only tasks that are pending after a failed attempt.")
     ] = False
-    waiting: Annotated[bool, flag("--waiting", "Only tasks that wait for dependencies.")] = False
+    waiting: Annotated[bool, flag("--waiting", "Only tasks that wait for other tasks.")] = False
     limit: Annotated[
         int | None, number(0, 1_000_000_000, "Maximum number of tasks.", "--limit", "-n")
     ] = None

@@ -265,6 +265,12 @@ class Schedules:
         call_options: SubmitOptions,
         options: ScheduleOptions,
     ) -> Schedule:
+        handler = self._intake.handler(task_type, input)
+        if handler and (handler.order_per or handler.defaults.get("order_key")):
+            raise InvalidOptions(
+                f"Runs of a schedule can't have an order key, which {handler.name} needs. "
+                "Schedule another task that submits this call."
+            )
         input = self._stored_input(task_type, input)
         settled = with_defaults(options, self._intake.options(task_type, input, call_options))
         return _log_cron_warnings(

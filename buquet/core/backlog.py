@@ -40,7 +40,7 @@ class Backlog:
     retrying: int = 0
     """How many of the scheduled tasks are waiting to retry after a failed attempt."""
     waiting: int = 0
-    """How many tasks are waiting for dependencies. They count as neither ready nor scheduled."""
+    """How many tasks are waiting for other tasks. They count as neither ready nor scheduled."""
     late: int = 0
     """How many tasks are past their deadline but not yet marked expired. They aren't included in
     any other count."""

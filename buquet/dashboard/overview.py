@@ -33,7 +33,7 @@ PARTIAL_COUNT_NOTE = (
 UNKNOWN_QUEUE_NOTE = "The sums leave out the types whose queue no live worker reports."
 
 LEGEND = (
-    "Waiting: for dependencies. Late: past the deadline. "
+    "Waiting: for other tasks. Late: past the deadline. "
     "Failed, expired and cancelled: in the last day."
 )
 

@@ -79,13 +79,16 @@ def _labelled_fields(view: View, found: Task, now: datetime) -> dict[str, object
     worker = found.worker_id
     queue_name = found.queue_name
     ran = timing.ran(found, now)
+    blocker = view.queue.inspector.blocker(found)
     return {
         "Status": badge(found.status),
+        "Waits for": _status_and_link(view, blocker) if blocker else None,
         "Why it expired": found.expiry_reason or None,
         "Why it was cancelled": found.cancel_reason or None,
         "Progress": widgets.progress_bar(progress) if progress else None,
         "Type": view.link_to_list(found.declared_type, type=found.declared_type),
         "Queue": view.link_to_list(queue_name, queue=queue_name) if queue_name else None,
+        "Order key": found.order_key,
         "Id": tag.code(found.id),
         "Created": when(found.created_at),
         "Due": when(found.available_at),
@@ -133,6 +136,8 @@ def _action_form(view: View, found: Task, now: datetime, *, has_dependents: bool
     possible = {name: each for name, each in ACTIONS.items() if found.status in each.statuses}
     if found.available_at <= now:
         possible.pop("run_now", None)
+    if found.order_key:
+        possible.pop("replay", None)
     if found.is_input_forgotten:
         possible = {name: action for name, action in possible.items() if not action.reruns_tasks}
     form = view.form(

@@ -1,4 +1,7 @@
-"""Derives a value, such as a customer, from a task's arguments: for `Limit(per=…)` and `fair`."""
+"""Derives a value, such as a customer, from a task's arguments.
+
+`Limit(per=…)`, `fair` and `order_per` use it.
+"""
 
 from __future__ import annotations
 

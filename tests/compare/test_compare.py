@@ -194,7 +194,7 @@ def test_power_cut_shows_dependents_that_are_blocked_again(around_large_groups, 
     ("patch", "names"),
     [
         pytest.param(
-            "from buquet.client.submit import unique\nunique._key_holder = lambda *_: None\n",
+            "from buquet.client.submit import unique\nunique.key_holder = lambda *_: None\n",
             ["duplicate tasks"],
             id="keys are ignored",
         ),

@@ -32,6 +32,7 @@ from buquet import (
     RescheduleError,
     RetryPolicy,
     Sweeper,
+    TaskStatus,
     Worker,
     connect,
 )
@@ -40,6 +41,7 @@ from buquet.contrib.django.compat import BaseTaskBackend, task_finished
 from buquet.contrib.django.worker import make_worker
 from buquet.core import transitions
 from buquet.core.codec import decode_batch
+from buquet.core.model import changed
 from buquet.errors import (
     CancelledError,
     CannotCancel,
@@ -145,6 +147,26 @@ class Scene:
     def failing_parent(self):
         self.worker.task("parent")(lambda _: self.give_up())
         self.parent()
+
+    def blocker(self):
+        self.options["order_key"] = "key"
+        self.blocker_id = self.queue.submit("parent", order_key="key").id
+
+    def blocker_in_same_batch(self):
+        self.options["order_key"] = "key"
+        self.submit()
+        self.blocker_id = self.task.id
+
+    def end_blocker(self):
+        """Archive the blocker without settling its batch first, as a worker's result does."""
+        ledger = self.queue.ledger
+        loaded, facts = ledger.load(self.blocker_id[:-4] + "0000"), ledger.facts()
+
+        def end(task):
+            return changed(task, status=TaskStatus.ARCHIVED)
+
+        with self.queue.hooks.running_pending_on_exit():
+            ledger.commit(loaded, change_task(loaded.batch, self.blocker_id, facts, end), facts)
 
     def cancel_parent(self):
         self.queue.cancel(*self.options["depends_on"])
@@ -405,6 +427,9 @@ TABLE = [
             "submit expire": "mark_expired",
             "parent submit expire_parent": "cascade",
             "parent anyway ttl submit later cancel_parent": "unblock",
+            "blocker ttl submit later cron": "settle",
+            "blocker ttl submit later end_blocker": "begin_turn",
+            "blocker_in_same_batch ttl submit later end_blocker": "change_tasks",
         },
     ),
     End(
@@ -670,7 +695,7 @@ def test_the_table_has_a_script_for_each_way_to_end():
                 status = ast.unparse(given[0]) if given else "None"
                 if status not in ("None", "TaskStatus.PENDING", "TaskStatus.RUNNING"):
                     yield ast.literal_eval(call.args[2])
-            elif callee in functions:
+            elif callee in functions and callee != "change_tasks":  # that one ends another task
                 yield from ends(callee)
 
     ways = Counter((name, end) for name in functions if name[0] != "_" for end in ends(name))
@@ -683,7 +708,7 @@ def test_the_table_has_a_script_for_each_way_to_end():
 
     assert ways.keys() == tried.keys()
     assert not ways - tried
-    assert ways.total() == 38, "Add a script for the new way to end, and count it here."
+    assert ways.total() == 40, "Add a script for the new way to end, and count it here."
 
 
 def test_the_table_and_the_rules_of_the_manual_cover_each_end():

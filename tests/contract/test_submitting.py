@@ -233,6 +233,7 @@ def test_every_option_of_a_submit_works_on_commit(app):
         {"unique": None, "unique_for": HOUR, "on_conflict": OnConflict.DEBOUNCE},
         {"unique": None, "on_conflict": "replace", "depends_on": {step.id}},
         {"depends_on": step, "on_dependency_failure": "run", "queue_name": None},
+        {"unique": None, "order_key": "key"},
     ]
     assert set().union(*cases) == SubmitOptions.__annotations__.keys()
 
@@ -240,6 +241,7 @@ def test_every_option_of_a_submit_works_on_commit(app):
         times = (task.available_at, task.expires_at or task.created_at)
         minutes = [round((each - task.created_at) / HOUR, 1) for each in times]
         names = (*OPTION_EXAMPLES, "depends_on", "on_dependency_failure", "remembered_seconds")
+        names += ("order_key",)
         return minutes, [getattr(task, name) for name in names]
 
     for number, options in enumerate(cases):
@@ -247,7 +249,8 @@ def test_every_option_of_a_submit_works_on_commit(app):
         with transaction.atomic():
             task_id = submit_on_commit(call)
         stored = max(app.queue.list(), key=lambda task: task.created_at)
-        has_key = options.get("unique") or options.get("idempotency_key")  # the site's gives way
+        # The site's key gives way.
+        has_key = any(map(options.get, ("unique", "idempotency_key", "order_key")))
         assert task_id == (None if has_key else stored.id)
         direct = options | {"idempotency_scope": f"direct {number}"}
         assert described(stored) == described(app.queue.submit("direct", **direct))

@@ -13,7 +13,7 @@ from tests.support.values import OPTION_EXAMPLES
 
 CONVERTED = {
     *("ttl", "ttl_seconds", "expires_at", "schedule_at", "delay"),
-    *("depends_on", "on_dependency_failure", "queue_name"),
+    *("depends_on", "on_dependency_failure", "queue_name", "order_key"),
     *("unique", "unique_for", "on_conflict"),
     *("idempotency_key", "idempotency_ttl", "idempotency_scope"),
 }

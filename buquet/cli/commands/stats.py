@@ -221,7 +221,7 @@ def table_lines(found: Stats, now: datetime, width: int) -> Iterator[Text]:
 
 def _footnotes(found: Stats) -> Iterator[Text]:
     if any(each.unfinished.waiting for each in found.by_name):
-        yield Text("WAIT: for dependencies.", "dim")
+        yield Text("WAIT: for other tasks.", "dim")
     if found.is_estimate or found.sampled:
         yield Text("~ is an estimate.", "dim")
     if found.cut:

@@ -43,6 +43,9 @@ def submit(  # noqa: PLR0913 -- a parameter for each flag
             "KEY", "Skip the submit if an unfinished task has the same type and this key."
         ),
     ] = None,
+    order_key: Annotated[
+        str | None, options.option("KEY", "Run the task after the earlier tasks with this key.")
+    ] = None,
     depends_on: options.DependsOn = None,
     on_dependency_failure: Annotated[
         str, options.option("cancel|run", "What to do if a dependency does not complete.")
@@ -65,6 +68,7 @@ def submit(  # noqa: PLR0913 -- a parameter for each flag
         **asdict(timing),
         **asdict(execution),
         unique=unique,
+        order_key=order_key,
         on_dependency_failure=on_dependency_failure,
         forget_input=forget_input,
         headers=parse_headers(header or ()),
@@ -128,6 +132,7 @@ MAX_ERRORS_SHOWN = 10
 
 _KEYWORD_AND_PARSER_BY_FIELD: dict[str, tuple[str, Callable[[str], Any]]] = {
     "key": ("idempotency_key", str),
+    "order_key": ("order_key", str),
     "ttl": ("ttl", options.parse_duration_option),
     "expires_at": ("expires_at", options.parse_time_option),
     "delay": ("delay", options.parse_duration_option),

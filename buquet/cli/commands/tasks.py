@@ -93,11 +93,11 @@ def _show_statuses(
 
 def _status_as_json(queue: Queue, task: Task, alive: GetLiveWorkers) -> dict[str, object]:
     progress = queue.inspector.progress(task)
-    limit = _describe_blocking_limit(queue, task, alive)
+    awaited = _describe_wait(queue, task, alive)
     return {
         "id": task.id,  # these three go above a long input
         "status": task.status,
-        **({"waits_for": limit} if limit else {}),
+        **({"waits_for": awaited} if awaited else {}),
         **_with_current_lease_expiry(queue, task).to_dict(),
         "progress": fields_as_json(progress) if progress else None,
         "dependencies": tables.tree_as_json(queue.inspector.tree(task)),
@@ -108,12 +108,18 @@ def _show_status(queue: Queue, task: Task, alive: GetLiveWorkers) -> None:
     now = timing.now_or_last_change(task, queue.now())
     progress = queue.inspector.progress(task) or task.last_progress
     task = _with_current_lease_expiry(queue, task)
-    tables.show_task(task, now, progress, _describe_blocking_limit(queue, task, alive))
+    tables.show_task(task, now, progress, _describe_wait(queue, task, alive))
     tables.show_tree(queue.inspector.tree(task))
     if is_late(task, now, {}):
         show.print_late_tasks_notice(LateCount(1, has_workers=bool(alive())))
     elif task.is_lease_expired_at(now):
         show.note("Its worker's lease expired. Another worker will take over the task.")
+
+
+def _describe_wait(queue: Queue, task: Task, alive: GetLiveWorkers) -> str:
+    """Return the id of the earlier task that an ordered task waits for, or describe its limit."""
+    blocker = queue.inspector.blocker(task)
+    return blocker.id if blocker else _describe_blocking_limit(queue, task, alive)
 
 
 def _describe_blocking_limit(queue: Queue, task: Task, alive: GetLiveWorkers) -> str:

@@ -46,9 +46,11 @@ MAX_PAYLOAD_CHARACTERS = 400
 # --- one task
 
 
-def show_task(task: Task, now: datetime, progress: Progress | None = None, limit: str = "") -> None:
-    """Show a task, one line for each field. `limit` describes the limit that it waits for."""
-    for name, value in _short_fields(task, now, progress, limit).items():
+def show_task(
+    task: Task, now: datetime, progress: Progress | None = None, awaited: str = ""
+) -> None:
+    """Show a task, one line for each field. `awaited` is the task or limit that it waits for."""
+    for name, value in _short_fields(task, now, progress, awaited).items():
         if value:
             _show_field(name, value)
     if task.last_error is not None:
@@ -63,7 +65,7 @@ def show_task(task: Task, now: datetime, progress: Progress | None = None, limit
 
 
 def _short_fields(
-    task: Task, now: datetime, progress: Progress | None, limit: str
+    task: Task, now: datetime, progress: Progress | None, awaited: str
 ) -> dict[str, Any]:
     """Return the fields that precede a task's error and payloads. Empty ones are not shown."""
     times = {name: getattr(task, name) for name in _TIME_FIELDS}
@@ -73,11 +75,12 @@ def _short_fields(
     return {
         "id": task.id,
         "status": show.status(task.status),
-        "waits_for": limit,
+        "waits_for": awaited,
         "progress": _progress_text(progress, now) if progress else None,
         "type": task.declared_type,
         "name": task.name if task.name != task.declared_type else None,
         "queue_name": task.queue_name,
+        "order_key": task.order_key,
         **{name: when(moment, now) for name, moment in times.items() if moment},
         "ran": None if ran is None else format_duration(ran),
         "attempt": f"{task.attempt} of {task.max_retries + 1}",

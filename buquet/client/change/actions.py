@@ -12,7 +12,7 @@ from attrs import Factory, frozen
 from buquet.client.change.replay import Replay
 from buquet.client.change.resubmit import require_ended
 from buquet.client.change.update import BulkChange, dependency_levels, packed_dependencies
-from buquet.core import transitions
+from buquet.core import sequences, transitions
 from buquet.core.index import INDEXED_STATUSES
 from buquet.core.model import Task, TaskStatus
 from buquet.core.transitions import Facts
@@ -58,15 +58,19 @@ class Action:
     def ids_in_order(self, tasks: Iterable[Task]) -> Iterator[str]:
         """Yield the tasks' ids in the order in which to apply the action.
 
-        If the action reruns tasks, dependencies come before their dependents, so that the caller
-        can change the tasks a few at a time.
+        If the action reruns tasks, dependencies come before their dependents, and ordered tasks
+        keep their order. So the caller can change the tasks a few at a time.
         """
         needs: dict[str, str] = {}
+        ordered_ids = []
         for task in tasks:
             if self.reruns_tasks and task.has_dependencies:
                 needs[task.id] = packed_dependencies(task)
+            elif self.reruns_tasks and task.order_key:
+                ordered_ids.append(task.id)
             else:
                 yield task.id
+        yield from sorted(ordered_ids, key=sequences.position)
         yield from chain.from_iterable(dependency_levels(needs))
 
 

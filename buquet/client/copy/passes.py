@@ -18,7 +18,7 @@ from buquet.client.copy.records import RecordCopier
 from buquet.client.copy.source_name import is_same_source, name_source
 from buquet.clock import EPOCH
 from buquet.concurrency.fan_out import act_on_each
-from buquet.core import codec, keys
+from buquet.core import codec, keys, sequences
 from buquet.core.copies import CopyRecord, Difference, Verdict, record_to_save
 from buquet.ledger.ledger import Ledger
 from buquet.ledger.shared_records import read_record
@@ -164,7 +164,8 @@ class _Pass:
         # Pauses come first, so that no paused task starts in the target.
         yield from self._records.copy_control()
         yield from in_parallel(self._records.copy_limit, self._differences.objects(keys.LIMITS))
-        for differences in in_parallel(self._copy_batch, self._differences.batches()):
+        batches = self._differences.batches()
+        for differences in in_parallel(self._copy_batch, batches, key=_sequence_of):
             yield from differences
         # Schedules follow the batches, since each says up to when its runs are stored.
         yield from self._records.copy_schedules()
@@ -173,6 +174,11 @@ class _Pass:
     def _copy_batch(self, candidate: tuple[str, bool]) -> list[Difference]:
         batch_id, may_be_pruned = candidate
         return list(self._batches.copy(batch_id, may_be_pruned))
+
+
+def _sequence_of(candidate: tuple[str, bool]) -> str:
+    """Group the batches of a sequence, or each thread would copy all the earlier ones."""
+    return sequences.shared_prefix(candidate[0])
 
 
 class _DiscardingStore(StoreProxy):

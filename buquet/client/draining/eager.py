@@ -148,7 +148,7 @@ class Eager:
             queue = self._tracked[task.id].queue
             if task.retry_count + task.reschedule_count > MAX_EAGER_REPEATS:
                 self._cancel_endless_task(task)
-            elif not (task.has_dependencies and queue.get(task.id).is_waiting):
+            elif not ((task.has_dependencies or task.order_key) and queue.get(task.id).is_waiting):
                 queue.change_many("run_now", [task.id])
             self._postponed.pop(task.id, None)
 

@@ -28,7 +28,7 @@ from buquet.client.query.read_ahead import read_each, reading_threads
 from buquet.client.query.selection import Filters, QueueFilter, Selection
 from buquet.client.query.stats import LateCount, LimitUse, Stats
 from buquet.client.query.tree import Node, TreeReader
-from buquet.core import index, keys
+from buquet.core import index, keys, sequences
 from buquet.core.commit import Commit
 from buquet.core.index import EntryState
 from buquet.core.model import Batch, Task, TaskStatus
@@ -238,6 +238,13 @@ class Inspector:
     def tree(self, task: Task) -> Node:
         """Read a task's dependencies recursively, up to a limit."""
         return TreeReader(self._ledger).node(task)
+
+    def blocker(self, task: Task) -> Task | None:
+        """Read the first unfinished task with the order key of a task that waits for its turn."""
+        batch = self.batch(task.batch_id) if task.order_key and task.is_waiting else None
+        found = self._ledger.dependencies.blocker_of(batch) if batch else None
+        is_earlier = found and sequences.position(found.id) < sequences.position(task.id)
+        return found if is_earlier else None
 
     def dependents(self, task_id: str) -> Iterator[Task]:
         """Iterate over a task's dependents, and stop at a batch that can't be read."""

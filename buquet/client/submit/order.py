@@ -78,7 +78,7 @@ class _SubmittedBatch(NamedTuple):
     def position(self, task: Task) -> int:
         """Return a task's index in `numbers`.
 
-        For the batch of a unique key, only the latest task is recorded, so the index is 0.
+        For a unique key or an ordered task, only one task is recorded, so the index is 0.
         """
         return min(keys.task_number(task.id), len(self.numbers) - 1)
 
@@ -105,6 +105,19 @@ class SubmitOrder:
         while len(self._batches) > MAX_REMEMBERED_BATCHES:
             self._batches.popitem(last=False)  # atomic, where an iterator would not be
 
+    def remember_appended(
+        self, submit: Submit, tasks: Sequence[Task], items: Sequence[_NumberedItem]
+    ) -> None:
+        """Remember ordered tasks by their own ids, since several submits may share their batch."""
+        batch_id = tasks[0].batch_id
+        earliest = self._batches.get(batch_id)
+        self.remember(submit, batch_id, items[:1], tasks[0].created_at)
+        if earliest:
+            self._batches[batch_id] = earliest._replace(owner=submit.owner)
+        for task, item in zip(tasks, items, strict=False):
+            fixed = (0,) if item.options.get("schedule_at") else ()
+            self._batches[task.id] = _SubmittedBatch(submit, submit.owner, [item.number], fixed)
+
     def reserve(self, submit: Submit, batch_id: str) -> None:
         """Keep other threads' loops from the batch of a unique key, before it may be written."""
         if submit.owner and self.submitting_loop_of(batch_id) is None:
@@ -122,7 +135,7 @@ class SubmitOrder:
 
     def submitted(self, task: Task) -> tuple[int, int, int]:
         """Return when a task was submitted, and the last two fields of its `TaskSortKey`."""
-        known = self._batches.get(task.batch_id, _UNKNOWN)
+        known = self._batches.get(task.id if task.order_key else task.batch_id, _UNKNOWN)
         created = epoch_micros(task.created_at)
         if known.submit.at is None:
             return created, 0, created
@@ -154,7 +167,7 @@ class SubmitOrder:
 
     def waits_for_schedule_at(self, task: Task) -> bool:
         """Return whether a task waits for the `schedule_at` of its submit, and not for a delay."""
-        known = self._batches.get(task.batch_id, _UNKNOWN)
+        known = self._batches.get(task.id if task.order_key else task.batch_id, _UNKNOWN)
         is_first_wait = task.attempt + task.reschedule_count == 0
         is_waiting = is_first_wait and task.available_at > task.created_at
         return is_waiting and known.position(task) in known.schedule_at_positions

@@ -106,6 +106,7 @@ class CeleryRegistry(Registry):
         return {
             "queue_name": routing.own_queue(self._app, function.name),
             "fair": False,
+            "order_per": None,
             "rate": f"{starts}/{seconds}s" if starts else None,
             "timeout_seconds": time_limit or routing.NO_TIME_LIMIT_SECONDS,
             "retry_on": RetryableError,

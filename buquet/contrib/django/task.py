@@ -21,6 +21,7 @@ from buquet.errors import ConfigurationError, InvalidOptions, did_you_mean
 from buquet.handlers import resolve
 from buquet.handlers.handler import HANDLER_ONLY_OPTIONS
 from buquet.handlers.options import CommonOptions, SubmitOptions
+from buquet.handlers.ordering import check_order_per
 from buquet.handlers.tenants import check_fair
 from buquet.values.round_trip import evaluate_lazy_strings, warn_of_losses
 
@@ -128,18 +129,19 @@ def with_options(task: Task, options: Mapping[str, Any]) -> BuquetTask:
     return BuquetTask(options=getattr(task, "options", None), **given | read_iterators(options))
 
 
-def _check_site_fair(task: Task, backend: Any) -> None:
-    """Refuse a function that lacks the argument by which the site tells its tenants apart.
+def _check_site_arguments(task: Task, backend: Any) -> None:
+    """Refuse a function that lacks an argument which the site's `fair` or `order_per` names.
 
     Django's `@task` is too early for this, since `@tasks.options` may yet override the default.
     """
-    fair = getattr(backend, "handler_defaults", {}).get("fair")
-    if fair is None or "fair" in getattr(task, "options", {}):
-        return
-    try:
-        check_fair(fair, task.func)
-    except InvalidOptions as error:
-        raise InvalidTask(f"{error} Override OPTIONS with @tasks.options(fair=…).") from error
+    defaults = getattr(backend, "handler_defaults", {})
+    for name, check in (("fair", check_fair), ("order_per", check_order_per)):
+        if name not in defaults or defaults[name] is None or name in getattr(task, "options", {}):
+            continue
+        try:
+            check(defaults[name], task.func)
+        except InvalidOptions as error:
+            raise InvalidTask(f"{error} Override OPTIONS with @tasks.options({name}=…).") from error
 
 
 def build_stored_call(
@@ -149,9 +151,9 @@ def build_stored_call(
 
     Raises:
         TypeError: if an argument is not JSON.
-        InvalidTask: if the site's `fair` does not fit the function.
+        InvalidTask: if the site's `fair` or `order_per` does not fit the function.
     """
-    _check_site_fair(task, backend)
+    _check_site_arguments(task, backend)
     if payload.has_only_json_types((args, kwargs)):
         args, kwargs = list(args), dict(kwargs)
     else:

@@ -6,7 +6,7 @@ import logging
 import os
 from collections.abc import Callable
 from datetime import datetime, timedelta
-from functools import partial
+from functools import cache, partial
 
 from attrs import define, field
 
@@ -95,6 +95,8 @@ class Runner:
         except BuquetError as error:
             return self._outcome_of_error(error, claim)
         handler = self._registry.handler_of(task)
+        if handler.order_per and not task.order_key:
+            _warn_once_of_missing_order_key(task.name)
         children = self._children
         if children is None or not handler.options.get("isolate"):
             return self._attempt(claim, handler)
@@ -215,6 +217,15 @@ class Runner:
                 error = PermanentError(str(refusal))
         handler = self._registry.handler_of(claim.task)
         return _failed_outcome(claim, handler, error, text=describe(error, handler.name))
+
+
+@cache
+def _warn_once_of_missing_order_key(name: str) -> None:
+    logger.warning(
+        "%s has order_per, but one of its tasks has no order key, so it runs out of order. Import "
+        "the function in the process that submits it, or pass order_key.",
+        name,
+    )
 
 
 def _call_in_child(

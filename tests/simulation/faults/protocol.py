@@ -541,7 +541,7 @@ add("G2", "only the latest task with a key is kept", "client.submit.unique.KEPT_
 add(
     "unique",
     "a unique task is stored whatever there is under its key",
-    "client.submit.unique._key_holder",
+    "client.submit.unique.key_holder",
     returns(None),
 )
 
