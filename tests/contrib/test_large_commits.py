@@ -34,6 +34,7 @@ from buquet.contrib import sqlalchemy
 from buquet.contrib.django import callbacks, compat, get_queue, queues, submit_on_commit
 from buquet.contrib.django.outbox import table
 from buquet.contrib.django.outbox.relay import backlog_of, loggers
+from buquet.core import sequences
 from buquet.errors import StoreUnclear
 from buquet.handlers.options import OnConflict
 from buquet.ledger.payloads import MAX_INLINE_BYTES
@@ -183,6 +184,42 @@ def test_a_call_that_waits_for_its_dependency_holds_up_no_other(site):
             site.submit(number + 1, depends_on=site.submit(number))
 
     assert stored_numbers() == list(range(20 + MAX_CALLS_UNDER_WAY))
+
+
+def numbers_by_order_key():
+    tasks = sorted(get_queue().list(limit=None), key=lambda task: sequences.position(task.id))
+    return [[number_of(task) for task in tasks if task.order_key == key] for key in "012"]
+
+
+def test_a_large_commit_keeps_the_order_of_each_order_key(site):
+    with site.atomic():
+        ids = [site.submit(number, order_key=str(number % 3)) for number in range(120)]
+
+    assert numbers_by_order_key() == [list(range(first, 120, 3)) for first in range(3)]
+    assert set(ids) == {None}
+
+
+@pytest.mark.parametrize("has_effect", [False, True])
+@pytest.mark.parametrize("first_failure", [1, 10, 30])
+def test_an_outage_in_a_large_commit_leaves_no_gap_in_a_key(site, has_effect, first_failure):
+    store, numbers = get_queue().store, count(1)
+
+    def fail_for_a_while(change, real=store.commit):
+        if not first_failure <= next(numbers) < first_failure + 20:
+            return real(change)
+        if has_effect:
+            real(change)
+        raise StoreUnclear("no response")
+
+    outage = patch.object(store, "commit", fail_for_a_while)
+    with outage, suppress(StoreError, SubmitUnclear), site.atomic():
+        for number in range(60):
+            site.submit(number, order_key=str(number % 3))
+    if has_outbox := table.is_installed():
+        backlog_of(get_queue()).relay()
+
+    for first, stored in enumerate(numbers_by_order_key()):
+        assert stored == list(range(first, 60, 3))[: None if has_outbox else len(stored)]
 
 
 @only("django", "sqlalchemy")

@@ -132,6 +132,22 @@ def test_dependencies_link_both_ways_and_are_replayed_together(
     assert queue.get(album.id).is_waiting
 
 
+def test_an_ordered_task_shows_its_key_and_links_to_its_blocker(
+    browser: Browser, queue: Queue
+) -> None:
+    first, _, last = (queue.submit(name, order_key="<b>7") for name in ("open", "pay", "close"))
+
+    page = browser.open(f"/queue/tasks/{last.id}")
+    assert f"Waits for pending open {short_id(first.id)}" in page.text
+    assert "Order key <b>7" in page.text
+    assert f"/queue/tasks/{first.id}" in page.html
+    assert short_id(first.id) != short_id(last.id)
+
+    queue.cancel(last.id)
+    text = browser.open(f"/queue/tasks/{last.id}").text
+    assert ("Waits for" in text, "Replay" in text, "Resubmit" in text) == (False, False, True)
+
+
 def test_the_overview_shows_who_holds_a_limit(browser: Browser, queue: Queue) -> None:
     worker, pages = Worker(queue, check=False), []
     limit = Limit("sync", concurrency=1, per="customer")

@@ -33,7 +33,7 @@ def test_each_line_becomes_a_task_with_its_options(
 ) -> None:
     file = write(
         {"type": "mail", "input": {"to": "ann"}, "ttl": "1h", "delay": 60, "timeout": None},
-        {"type": "fax", "priority": 7, "max_retries": 0, "timeout": "1m30s"},
+        {"type": "fax", "priority": 7, "max_retries": 0, "timeout": "1m30s", "order_key": 7},
     )
 
     mail, fax = (queue.get(task_id) for task_id in cli("submit-many", file).stdout.split())
@@ -42,6 +42,7 @@ def test_each_line_becomes_a_task_with_its_options(
     assert mail.expires_at == mail.available_at + timedelta(hours=1)
     assert mail.available_at == mail.created_at + timedelta(minutes=1)
     assert (fax.priority, fax.max_retries, fax.timeout_seconds) == (7, 0, 90)
+    assert (mail.order_key, fax.order_key) == (None, "7")
 
 
 def test_nothing_is_stored_if_one_line_of_a_file_is_wrong(

@@ -64,6 +64,15 @@ def test_each_view_has_a_name_for_middleware_to_read(page) -> None:
     assert client("view_task").get(HOME + page).resolver_match.func.__name__
 
 
+def test_an_ordered_task_shows_its_key_and_links_to_its_blocker() -> None:
+    first, second = (add.using(order_key="account=7").enqueue(1, 2) for _ in range(2))
+
+    page = client("view_task").get(f"{HOME}default/tasks/{second.id}").text
+
+    assert "account=7" in page
+    assert f"default/tasks/{first.id}" in page
+
+
 def test_tasks_are_shown_by_the_functions_that_they_call() -> None:
     result = add.enqueue(1, 2)
     browser = client("view_task")

@@ -35,6 +35,7 @@ from tests.support.mariadb import running_mariadb
 from tests.support.postgres import postgres_server
 
 DEBOUNCE = {"unique": "key", "on_conflict": "debounce"}
+HOUR = timedelta(hours=1)
 LONG_AGO = datetime.fromisoformat("2020-01-01")
 ON_SQLITE = pytest.mark.parametrize("database", ["sqlite"], indirect=True)
 ON_POSTGRES = pytest.mark.parametrize("database", ["postgres"], indirect=True)
@@ -446,11 +447,56 @@ def test_rows_keep_the_order_of_keys_and_dependencies(site, caplog):
     assert logged(caplog, "ERROR") == []
 
 
-def test_the_row_of_a_dead_relay_is_taken_over_without_a_duplicate(site, clock, monkeypatch):
-    monkeypatch.setattr(backlog, "_clock", clock)
+def test_rows_with_an_order_key_keep_their_order_through_an_outage(site):
+    site.commit(0, order_key="key")
+    site.leave_rows(*range(1, 40), order_key="key")
+    site.commit(40, order_key="key")
+    site.leave_rows(41, 42, order_key="key")
+
+    site.worker().drain()
+
+    assert (site.rows(), site.ran) == ([], list(range(43)))
+
+
+def test_a_refused_row_holds_back_the_later_rows_of_its_order_key(site):
+    site.leave_rows(1, order_key="key")
+    [row] = site.rows()
+    first = site.outbox.table.update().where(site.outbox.table.c.id == row.id)
+    site.execute(first.values(error="It needs a newer version.", retry_at=row.created_at + HOUR))
+    site.commit(2, order_key="key")
+    site.commit(3, order_key="key")
+    site.commit(4, order_key="other")
+    site.worker().drain()
+    assert site.ran == [4]
+
+    site.execute(first.values(retry_at=LONG_AGO))
+    site.worker().drain()
+
+    assert (site.rows(), site.ran) == ([], [4, 1, 2, 3])
+
+
+@ON_SQLITE
+def test_a_row_that_is_older_than_its_functions_order_per_is_forwarded(site):
     site.leave_rows(1)
+    del site.buquet.handlers["job"]
+    site.buquet.task("job", order_per="value")(lambda value: None)
+
+    assert (site.forward(), site.stored()) == (1, [1])
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{}, {"order_key": "key"}, {"order_key": "key", "idempotency_key": "a", "unique_for": 0}],
+)
+def test_the_row_of_a_dead_relay_is_taken_over_without_a_duplicate(
+    site, clock, monkeypatch, options
+):
+    monkeypatch.setattr(backlog, "_clock", clock)
+    site.leave_rows(1, **options)
     [row] = site.rows()
     site.worker().drain()
+    site.queue.submit_many([("other", None)] * 40, order_key="key")
+    site.queue.cancel_by_type("other")
     site.execute(site.outbox.table.insert().values({**row._asdict(), "retry_at": LONG_AGO}))
 
     site.worker().drain()
@@ -785,6 +831,17 @@ def test_an_unreadable_tenants_outbox_does_not_undo_the_callers_transaction(tena
         site.outbox.forward(connection, site.queue)
 
     assert site.session.get(site.Member, 1)
+
+
+@ON_SQLITE
+def test_an_ordered_row_that_another_process_forwards_first_is_no_error(site, caplog):
+    with patch.object(commit.OutboxCall, "store", autospec=True) as store:
+        site.commit(0, order_key="key")
+    site.forward()
+
+    store.call_args.args[0].store()
+
+    assert (site.stored(), logged(caplog, "ERROR")) == ([0], [])
 
 
 @ON_SQLITE
