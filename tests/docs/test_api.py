@@ -212,6 +212,6 @@ def test_the_types_in_public_signatures_are_exported():
 def test_the_manual_explains_each_reason_for_an_expiry() -> None:
     page = (ROOT / "docs" / "deadlines.md").read_text("utf-8")
     table = page.partition("## Why a task expired")[2].partition("\n## ")[0]
-    explained = re.findall(r"^\| `(.+?)(?: … expired)?` \|", table, re.MULTILINE)
+    explained = re.findall(r"^\| `(.+?)(?: …(?: expired)?)?` \|", table, re.MULTILINE)
 
     assert set(explained) == {text for name, text in vars(expiry_reasons).items() if name.isupper()}

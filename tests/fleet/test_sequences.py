@@ -1,9 +1,13 @@
 """What tasks with an order key cost, and how soon they start or expire."""
 
+from contextlib import suppress
+from functools import partial
 from itertools import pairwise
 
 import pytest
 
+from buquet.core import sequences
+from buquet.errors import Contention
 from buquet.ledger.ledger import Ledger
 from tests.fleet.fleet import new_fleet
 
@@ -123,3 +127,40 @@ def test_an_idle_worker_makes_no_requests_for_a_stuck_keys_length():
             calls.append(fleet.calls["get"])
 
     assert calls[1] <= 2 * calls[0]
+
+
+@pytest.mark.parametrize(
+    ("producers", "least"), [(1, 3.5), pytest.param(16, 7, marks=pytest.mark.heavy)]
+)
+def test_how_many_submits_a_key_accepts_per_second_on_s3(producers, least):
+    def submit_flat_out(queue):
+        while fleet.engine.time < 60:
+            with suppress(Contention):
+                stored.append(queue.submit("work", 0.01, order_key="key").id)
+
+    with new_fleet(profile="aws") as fleet:
+        stored = []
+        fleet.add_producers(producers)
+        fleet.start(2)
+        for process, queue in fleet.producers:
+            fleet.engine.start(process, "submit", partial(submit_flat_out, queue))
+        fleet.run(120)
+
+        assert len(stored) >= least * 60
+        assert list(fleet.waits) == sorted(stored, key=sequences.position)
+
+
+def test_an_order_key_adds_about_three_requests_on_s3():
+    def requests(order_key):
+        with new_fleet() as fleet:
+            fleet.start()
+            fleet.run(10)
+            fleet.calls.clear()
+            for _ in range(100):
+                fleet.submit(0.01, order_key=order_key)
+                fleet.run(1)
+            return fleet.calls
+
+    extra = requests("key") - requests(None)
+
+    assert max(extra[name] for name in ("put", "list", "get")) <= 1.3 * 100
