@@ -78,7 +78,7 @@ class BlockedBatches:
         """Remember a batch that needed no change, and the batches that it waits for."""
         own = _Snapshot.of(batch, now)
         others = {each.id: _Snapshot.of(each, now) for each in awaited if each and each.unfinished}
-        if others or not batch.waiting:
+        if others or not batch.needs_checks:
             self._awaited.update(others)
             unfinished = {batch_id: other.unfinished for batch_id, other in others.items()}
             self._by_key[own.entry.key] = own, unfinished

@@ -42,6 +42,14 @@ def test_tasks_that_nobody_runs_cost_little(fleet, task_type, record_property):
     assert dollars < IDLE + 1.6
 
 
+def test_paused_sequences_cost_little(fleet):
+    fleet.queue.pause("work")
+    for key in range(200):
+        fleet.submit_batch([0, 0], order_key=str(key))
+
+    assert dollars_a_month(fleet) < IDLE + 1
+
+
 @pytest.mark.parametrize(("count", "most"), [(100, 0.7), heavy(500, 1.1)])
 def test_a_long_wait_for_dependencies_costs_little(fleet, count, most, record_property):
     pairs(fleet, count, delay=LATER)

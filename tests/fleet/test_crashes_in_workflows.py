@@ -105,6 +105,13 @@ def late_dependent(fleet):
     return task_ids
 
 
+def sequence(fleet):
+    """Each task of an order key has its own batch, and two in the middle are cancelled."""
+    task_ids = [fleet.submit(0, order_key="key", priority=number) for number in range(5)]
+    fleet.queue.cancel_many(task_ids[1:3])
+    return task_ids[-1:]
+
+
 def assert_finishes_after_each_kill(
     store, workflow, seconds, *, earlier_kills=(), shares_machine=True, burst=False
 ):
@@ -128,7 +135,9 @@ def assert_finishes_after_each_kill(
 
 
 @pytest.mark.parametrize("store", STORES)
-@pytest.mark.parametrize("workflow", [chain, cascade, fan_out, large_join, late_dependent])
+@pytest.mark.parametrize(
+    "workflow", [chain, cascade, fan_out, large_join, late_dependent, sequence]
+)
 def test_replacement_on_the_same_machine_starts_the_dependents(store, workflow):
     assert_finishes_after_each_kill(store, workflow, 3.5)
 
@@ -160,9 +169,10 @@ def test_dependents_start_although_the_replacement_dies_as_it_deletes_the_lock_f
 
 
 @pytest.mark.parametrize("store", STORES)
-def test_dependents_wait_only_for_the_lease_and_a_sweep_on_another_machine(store):
+@pytest.mark.parametrize("workflow", [cascade, sequence])
+def test_dependents_wait_only_for_the_lease_and_a_sweep_on_another_machine(store, workflow):
     seconds = LEASE_SECONDS + SWEEP_SECONDS + 3
-    assert_finishes_after_each_kill(store, cascade, seconds, shares_machine=False)
+    assert_finishes_after_each_kill(store, workflow, seconds, shares_machine=False)
 
 
 def lose_wake_up(fleet, task_id):
