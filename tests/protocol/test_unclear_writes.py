@@ -9,7 +9,7 @@ from itertools import cycle
 import pytest
 
 from buquet import RescheduleError, StoreUnavailable, StoreUnclear, SubmitUnclear, TaskStatus
-from buquet.store import Conflict
+from buquet.store import COMMIT_TIME_LIMIT, Conflict
 from buquet.testing import FaultyStore
 from tests.protocol.scenes import SCENES, Scene, handled_with
 from tests.support.helpers import World, raising, work
@@ -238,3 +238,24 @@ def test_a_submit_that_was_refused_leaves_no_task_behind() -> None:
     world.clock.advance(hours=2)
     world.sweeper().sweep_once()
     assert world.ready() == []
+
+
+@pytest.mark.parametrize("options", [{"unique": "key"}, {"order_key": "key"}])
+@pytest.mark.parametrize("has_batch", [False, True])
+def test_a_submit_that_wakes_up_without_a_network_is_unclear(world, options, has_batch):
+    class Suspended(FaultyStore):
+        def commit(self, change):
+            super().commit(change)
+            world.clock.advance(COMMIT_TIME_LIMIT + 1)
+            for later in range(1, 10):
+                self.fail_before(len(self.calls) + later, StoreUnavailable("No network."))
+            raise UNCLEAR
+
+    queue = world.queue()
+    if has_batch:
+        queue.cancel(queue.submit("ok", **options).id)
+
+    with pytest.raises(SubmitUnclear) as raised:
+        world.queue(Suspended(world.store), seed=2).submit("ok", **options)
+
+    assert [task.id for task in queue.list("pending")] == list(raised.value.task_ids)
