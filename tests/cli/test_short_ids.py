@@ -29,6 +29,15 @@ def test_id_prefix_of_multi_task_batch_is_ambiguous(cli: Cli, queue: Queue) -> N
     assert (whole.exit_code, queue.get(tasks[0].id).status) == (0, TaskStatus.PENDING)
 
 
+def test_the_short_id_of_an_ordered_task_is_accepted(cli: Cli, queue: Queue) -> None:
+    tasks = [queue.submit(task_type, order_key="key") for task_type in "aabab"]
+    queue.cancel_many([task.id for task in tasks[:2]])
+
+    for task in tasks:
+        assert cli("status", short_id(task.id)).stdout.startswith(f"id: {task.id}\n")
+    assert "Type more digits" in cli("cancel", tasks[-1].id[:8]).stderr
+
+
 @pytest.mark.long
 def test_every_id_that_the_dashboard_shows_is_accepted(cli: Cli, queue: Queue) -> None:
     tasks = queue.submit_many([("a", n) for n in range(2)])

@@ -174,6 +174,9 @@ class Inspector:
         if len(digits) == _ID_DIGITS and not number:
             return start
         batch_ids = self.batch_ids(_with_dashes(digits[:_BATCH_DIGITS]))
+        prefixes = set(map(sequences.shared_prefix, batch_ids))
+        if number and len(batch_ids) > len(prefixes) == 1:
+            return self._find_in_sequence(prefixes.pop(), number, typed)
         if len(batch_ids) > 1:
             raise AmbiguousId(
                 f"Several tasks have ids that start with {typed!r}. Type more digits."
@@ -190,6 +193,15 @@ class Inspector:
         if not task_ids:
             raise TaskNotFound(typed)
         return task_ids[0]
+
+    def _find_in_sequence(self, prefix: str, number: str, typed: str) -> str:
+        """Return the id of the latest task with this number in the sequence `prefix`."""
+        for listed in walk(self._ledger.store, keys.BATCHES + prefix):
+            batch_id = keys.batch_id_of(listed.key)
+            batch = self.batch(batch_id) if batch_id else None
+            if task := batch and batch.task(keys.task_id(batch.id, int(number, 16))):
+                return task.id
+        raise TaskNotFound(typed)
 
     def count_stale_entries(self, limit: int) -> int:
         """Count how many of the first `limit` entries are outdated: their batch has moved on."""
