@@ -35,7 +35,12 @@ from buquet.store.plugins import POSTGRES_SCHEME_PATTERN
 from buquet.store.s3 import S3Store
 from buquet.store.s3.store import read_settings
 from buquet.store.sqlite import SqliteStore, time_index
-from buquet.store.sqlite.disk import NETWORK_FILESYSTEMS, SHARED_FOLDER_FILESYSTEMS, filesystem_of
+from buquet.store.sqlite.disk import (
+    MOUNTED_ALONE,
+    NETWORK_FILESYSTEMS,
+    SHARED_FOLDER_FILESYSTEMS,
+    mount_of,
+)
 from buquet.store.sqlite.library import has_wal_reset_bug, require_version
 
 MAX_CLOCK_OFFSET = timedelta(seconds=5)
@@ -181,7 +186,7 @@ def _check_sqlite_file(store: SqliteStore) -> Iterator[Finding]:
     )
     fine = "This user can write to the file and its directory."
     yield ok_or_problem("rights", "" if may_write else fault, fine, Level.FAIL)
-    yield _check_disk(filesystem_of(path))
+    yield _check_disk(path)
     fault = "Not enabled, so readers and writers block each other. Move the file to another disk."
     yield ok_or_problem("write-ahead log", "" if has_log else fault, "Enabled.")
     yield _check_sqlite_version()
@@ -201,10 +206,14 @@ def _size_of_write_ahead_log(path: Path) -> int:
         return 0
 
 
-def _check_disk(kind: str | None) -> Finding:
+def _check_disk(path: Path) -> Finding:
+    mount = mount_of(path)
+    kind = mount.kind
     if kind in NETWORK_FILESYSTEMS:
         text = f"The file is on {kind}, where locks are unreliable. Move it to a local disk."
         return Finding(Level.FAIL, "disk", text)
+    if mount.is_single_file:
+        return Finding(Level.FAIL, "disk", f"The file {MOUNTED_ALONE}")
     if kind in SHARED_FOLDER_FILESYSTEMS:
         text = (
             f"The file is in a folder that is shared with the host ({kind}), where SQLite files "

@@ -29,7 +29,13 @@ _SELECT_UNUSED_BYTES = (
 F_OFD_SETLKW = 38
 """Linux's value. `fcntl` lacks it in a Python that was built with old headers."""
 
-MOUNTS = Path("/proc/mounts")
+MOUNTS = Path("/proc/self/mounts")
+"""Not `/proc/mounts`, which systemd's `ProcSubset=pid` hides."""
+
+MOUNTED_ALONE = (
+    "is mounted without its directory. Each container then keeps its own write-ahead log beside "
+    "the file, so tasks get lost. Mount its directory instead."
+)
 
 NETWORK_FILESYSTEMS = frozenset(
     {
@@ -132,21 +138,36 @@ def _megabytes(size: float) -> str:
     return f"{size / 1e6:,.1f}"
 
 
+@frozen
+class Mount:
+    """A mounted file system."""
+
+    kind: str | None = None
+    """Its type; None if that is unknown."""
+    is_single_file: bool = False
+
+
 def filesystem_of(path: Path) -> str | None:
     """Return the type of the file system that holds a path; None if it is unknown."""
+    return mount_of(path).kind
+
+
+def mount_of(path: Path) -> Mount:
+    """Return the mount that holds a path."""
     real = Path(os.path.realpath(path))  # unlike `resolve`, it tolerates symlink loops
     if real.drive and not real.drive.endswith(":"):  # a Windows share, or a drive mapped to one
-        return "smb"
+        return Mount("smb")
     try:
         lines = MOUNTS.read_text(encoding="utf-8", errors="surrogateescape").splitlines()
     except OSError:
-        return None
+        return Mount()
     kinds: dict[Path, str] = {}
     for line in lines:
         _, point, kind, *_ = line.split(" ")
         point = re.sub(r"\\([0-7]{3})", lambda octal: chr(int(octal[1], 8)), point)
         kinds[Path(point)] = kind  # what is mounted over another comes later
-    return next((kinds[each] for each in (real, *real.parents) if each in kinds), None)
+    nearest = next((kinds[each] for each in (real, *real.parents) if each in kinds), None)
+    return Mount(nearest, is_single_file=real in kinds and os.path.isfile(real))  # noqa: PTH113 -- it never raises
 
 
 @contextmanager

@@ -1,0 +1,93 @@
+"""A queue in a real mount namespace, as in a container."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support.processes import with_own_mounts
+
+pytestmark = pytest.mark.long
+
+SUBMIT = """
+import logging, sys
+import buquet
+
+logging.basicConfig(format="%(levelname)s %(message)s")
+with buquet.connect(sys.argv[1]) as queue:
+    for _ in range(2):
+        queue.submit("greet")
+        queue.store.close()
+"""
+
+
+def submit_and_examine(folder: Path, set_up: str) -> tuple[str, subprocess.CompletedProcess[str]]:
+    """Return the log of a producer, and the result of `doctor`, for `my app/queue.db`."""
+    (folder / "host").mkdir()
+    (folder / "host/queue.db").touch()
+    (folder / "my app").mkdir()
+    url = f"sqlite:///{folder}/my app/queue.db"
+    script = f'{set_up} && "$0" -c "$1" "$2" 2>log && "$0" -m buquet doctor --url "$2"'
+    doctor = subprocess.run(
+        [*with_own_mounts(), "sh", "-c", script, sys.executable, SUBMIT, url],
+        cwd=folder,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    return (folder / "log").read_text(), doctor
+
+
+@pytest.mark.parametrize(
+    "set_up",
+    [
+        "touch 'my app/queue.db' && mount --bind host/queue.db 'my app/queue.db'",
+        "touch x.db && mount --bind host/queue.db x.db && ln -s ../x.db 'my app/queue.db'",
+    ],
+    ids=["file", "symlink to a mounted file"],
+)
+def test_file_that_is_mounted_alone_logs_one_error_and_fails_doctor(tmp_path, set_up):
+    log, doctor = submit_and_examine(tmp_path, set_up)
+
+    (line,) = log.splitlines()
+    assert line.startswith("ERROR")
+    assert "Mount its directory" in line
+    assert doctor.returncode == 1
+    assert "fail\tdisk\t" in doctor.stdout
+    assert "Mount its directory" in doctor.stdout
+
+
+@pytest.mark.parametrize(
+    "set_up",
+    [
+        "mount --bind host 'my app'",
+        "mount -t tmpfs volume 'my app'",
+        "mkdir data && mount --bind host data && ln -s ../data/queue.db 'my app/queue.db'",
+    ],
+    ids=["directory", "volume", "symlink"],
+)
+def test_file_in_a_mounted_directory_is_fine(tmp_path, set_up):
+    log, doctor = submit_and_examine(tmp_path, set_up)
+
+    assert log == ""
+    assert doctor.returncode == 0, doctor.stdout
+    assert "ok\tdisk\t" in doctor.stdout
+
+
+def test_mounts_are_known_if_proc_shows_only_processes(tmp_path):
+    """That is systemd's `ProcSubset=pid`."""
+    code = "from buquet.store.sqlite.disk import filesystem_of; print(filesystem_of('.'))"
+    script = (
+        'mount -t proc -o subset=pid proc /proc && mount -t tmpfs volume "$2" && cd "$2" && '
+        '"$0" -c "$1"'
+    )
+    namespaces = (*with_own_mounts(), "--pid", "--fork")
+
+    printed = subprocess.check_output(
+        [*namespaces, "sh", "-c", script, sys.executable, code, tmp_path], text=True
+    )
+
+    assert printed == "tmpfs\n"
