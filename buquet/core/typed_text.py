@@ -1,6 +1,6 @@
-"""Marks the strings in a task's input that stand for another type, such as a UUID.
+"""Marks the strings in a task's input or output that stand for another type, such as a UUID.
 
-An annotation tells a worker how to convert an argument. Without one, the input itself must say so.
+An annotation tells a worker how to convert an argument. Where none does, the input must say so.
 Its JSON has the same strings either way, so searches and SQL views need not know the difference.
 The types are stored in the input's note: see `core.defaults`.
 """

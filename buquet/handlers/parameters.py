@@ -19,6 +19,7 @@ from buquet.values import hints, round_trip
 from buquet.values.function import Annotations, resolve_annotation, signature_of
 from buquet.values.hints import Misfit, UnknownMember
 from buquet.values.round_trip import warn_of_losses
+from buquet.values.scalars import TYPES_WITHOUT_ANNOTATION
 
 CONTEXT_PARAMETER = "context"
 """The parameter that receives the `TaskContext`. It is not part of the input."""
@@ -73,7 +74,7 @@ class WholeInputParameters:
         if not isinstance(schema, type):
             return input
         with warn_of_losses(self._name) as losses:
-            return round_trip.encode_argument(input, schema, path, losses)
+            return round_trip.encode_argument(input, schema, path, losses, is_schema=True)
 
     def losses(self, input: Any, path: str) -> list[str]:  # noqa: ARG002 -- for subclasses
         """Return a warning for each dict or list subclass that would arrive as a plain one."""
@@ -219,7 +220,7 @@ class Parameters(WholeInputParameters):
             return arguments
         with warn_of_losses(self._name) as losses:
             losses.extend(self.losses(arguments, "input"))
-            if is_untyped and not self.types.must_record_types(arguments):
+            if is_untyped and not payload.contains(arguments, TYPES_WITHOUT_ANNOTATION):
                 return dict(round_trip.evaluate_lazy_strings(arguments, "input", losses))
             return self.types.stored(arguments, "input", schema, losses)
 

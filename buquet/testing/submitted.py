@@ -9,7 +9,6 @@ from buquet.client.registry import TaskFunction
 from buquet.client.submit.order import order_of
 from buquet.core.model import Task
 from buquet.values.encode import matches
-from buquet.values.hints import Unannotated
 
 ANY_INPUT: Any = object()
 """A sentinel that matches any input."""
@@ -66,8 +65,5 @@ def _arguments(queue: Queue, task: Task) -> Any:
 
 def _input_matches(found: Any, wanted: Any) -> bool:
     if isinstance(found, dict) and isinstance(wanted, dict):
-        return all(
-            name in found and matches(found[name], value, Unannotated)
-            for name, value in wanted.items()
-        )
+        return all(name in found and matches(found[name], value) for name, value in wanted.items())
     return wanted is ANY_INPUT or matches(found, wanted)

@@ -1,6 +1,7 @@
 """Converts JSON to the type that an annotation names.
 
-Nothing is coerced: None and values of plain JSON types stay as they are, as in a Python call.
+Nothing is coerced: None and values of plain JSON types stay as they are, as in a Python call. Where
+an annotation asks for no conversion, a `TypedText` becomes the value that it stands for.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from pathlib import PurePath
 from typing import Any, get_args
 
 from buquet.core import codec, defaults, payload
+from buquet.core.typed_text import TypedText
 from buquet.values import hints, models, scalars
 from buquet.values.encode import matches
 from buquet.values.hints import Form, Misfit, UnknownMember
@@ -47,11 +49,9 @@ def decode(value: Any, hint: Any, path: str = "") -> Any:
         Misfit: naming the part that can't be converted.
     """
     try:
-        if hint is hints.Unannotated:
-            return scalars.restore_marked(value)
         read, hint = _reader_for(hint)
         found = value if value is None or read is None else read(value, hint)
-        return payload.copy(value) if found is value else found
+        return payload.copy(value, scalars.restore_marked) if found is value else found
     except Misfit as error:
         raise error.with_path_prefix(path) from error.__cause__
     except Exception as error:  # a class may raise anything for a value that it refuses
@@ -211,7 +211,8 @@ def _read_union(value: Any, hint: Any) -> Any:
     members = [each for each in hints.union_members(hint) if each is not type(None)]
     if len(members) == 1:
         return decode(value, members[0])
-    if hints.accepts_unconverted(hint, value):
+    is_named = type(value) is TypedText and scalars.TYPE_BY_CODE[value.type_code] in members
+    if is_named or hints.accepts_unconverted(hint, value):
         return value
     members = [
         member

@@ -10,7 +10,6 @@ from functools import partial
 from types import SimpleNamespace
 from typing import Any, get_args, get_origin, get_type_hints
 
-from buquet.core import payload
 from buquet.core.defaults import (
     HAD_PYDANTIC_TYPES_BIT,
     DictWithFieldFlags,
@@ -22,7 +21,6 @@ from buquet.values import hints, round_trip
 from buquet.values.decode import decode_as_sent
 from buquet.values.encode import encode
 from buquet.values.hints import Misfit, UnknownMember, error_to_report
-from buquet.values.scalars import TYPES_WITHOUT_ANNOTATION
 
 # Keys that stand beside the names of parameters, for the result and for `**kwargs`.
 _RETURN_HINT_KEY = "->"
@@ -73,8 +71,6 @@ class Annotations:
         """The annotations by parameter name, as they are written."""
         self._unresolved: dict[str, str] = {}
         """Why an annotation can't be resolved, by parameter name."""
-        self._unannotated: set[str] = set()
-        """The parameters that have no annotation, or `Any`."""
         for parameter in signature.parameters.values():
             name = _KWARGS_KEY if parameter.kind is parameter.VAR_KEYWORD else parameter.name
             self._add(name, parameter.annotation, function)
@@ -92,8 +88,6 @@ class Annotations:
                 key: Any if hints.has_only_json_types(it) else it for key, it in found.items()
             }
             self._declared |= found
-            if hint is Any or annotation is inspect.Parameter.empty:
-                self._unannotated.add(name)
         except Exception as error:  # noqa: BLE001 -- an annotation can be any expression
             self._hints[name] = Any
             self._unresolved[name] = str(error)
@@ -102,11 +96,6 @@ class Annotations:
     def may_resolve_forward_refs(self) -> bool:
         """Whether an unresolved annotation may resolve now, since its module has gained names."""
         return bool(self._unresolved) and len(self._globals) != self._globals_count
-
-    def must_record_types(self, arguments: Mapping[str, Any]) -> bool:
-        """Return whether a parameter without an annotation gets a value such as a UUID."""
-        values = [value for name, value in arguments.items() if self._is_unannotated(name)]
-        return payload.contains(values, TYPES_WITHOUT_ANNOTATION)
 
     def stored(
         self, arguments: Mapping[str, Any], path: str, schema: Any, losses: list[str]
@@ -124,18 +113,16 @@ class Annotations:
         for name, value in arguments.items():
             hint = self._hint(name)
             place = f"{path}.{name}"
-            if hint is Any and isinstance(schema, type):
+            is_schema = hint is Any and isinstance(schema, type)
+            if is_schema:
                 with suppress(NameError):
                     hint = hints.field_hints(schema).get(name, Any)
-            if hint is Any and self._is_unannotated(name):
-                hint = hints.Unannotated
             try:
-                document[name] = round_trip.encode_argument(value, hint, place, losses)
+                document[name] = round_trip.encode_argument(
+                    value, hint, place, losses, is_schema=is_schema
+                )
                 flags[name] = round_trip.pydantic_scalars_flag(value, document[name], hint)
             except InvalidPayload as error:
-                if isinstance(value, bytes) and hint is not hints.Unannotated:
-                    advice = "or leave out the parameter's annotation"
-                    raise InvalidPayload(error.path, f"{error.reason}, {advice}") from error
                 if name not in self._unresolved:
                     raise
                 encode(value, place)  # which raises if no annotation would help
@@ -160,10 +147,9 @@ class Annotations:
         hint = self._hints[_RETURN_HINT_KEY]
         if hint is Any and self._declares_return and _RETURN_HINT_KEY not in self._unresolved:
             hint = object  # a JSON type promises an equal value, while `Any` promises only JSON
-        stored = round_trip.encode_result(value, hint, losses)
-        losses += round_trip.lost_subclass_warnings(
-            value, self._declared.get(_RETURN_HINT_KEY, Any), "output"
-        )
+        declared = self._declared.get(_RETURN_HINT_KEY, Any)
+        stored = round_trip.encode_result(value, hint, losses, declared)
+        losses += round_trip.lost_subclass_warnings(value, declared, "output")
         return stored
 
     def normalized(self, input: Mapping[str, Any]) -> dict[str, Any]:
@@ -186,7 +172,7 @@ class Annotations:
             try:
                 arguments[name] = decode_as_sent(
                     value,
-                    hints.Unannotated if self._is_unannotated(name) else self._hint(name),
+                    self._hint(name),
                     f"input.{name}",
                     has_pydantic_scalars=name in with_scalars,
                 )
@@ -208,9 +194,6 @@ class Annotations:
         except Misfit as error:
             kind = NewerResult if isinstance(error, UnknownMember) else InvalidPayload
             raise kind(error.path, error.reason) from error.__cause__
-
-    def _is_unannotated(self, name: str) -> bool:
-        return (name if name in self._hints else _KWARGS_KEY) in self._unannotated
 
     def _hint(self, name: str) -> Any:
         return self._hints.get(name, self._hints.get(_KWARGS_KEY, Any))

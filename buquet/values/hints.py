@@ -47,10 +47,6 @@ MAPPINGS: dict[Any, type] = {
 """For each mapping type that an annotation may name, the class to decode to."""
 
 
-class Unannotated:
-    """Stands for the missing annotation of a parameter, whose values record their own types."""
-
-
 class Form(Enum):
     """The categories of type annotation, each of which is converted in its own way."""
 

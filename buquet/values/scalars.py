@@ -11,6 +11,7 @@ from typing import Any
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
+from buquet.core import payload
 from buquet.core.typed_text import TypedText
 from buquet.values import hints
 
@@ -67,13 +68,9 @@ def read(value: Any, kind: Any) -> Any:
 
 
 def restore_marked(value: Any) -> Any:
-    """Return a copy of a payload, in which each `TypedText` is the value that it stands for."""
-    if isinstance(value, dict):
-        return {str(key): restore_marked(each) for key, each in value.items()}
-    if isinstance(value, list | tuple):
-        return list(map(restore_marked, value))
+    """Return the value that a `TypedText` stands for, and any other scalar as plain JSON."""
     if type(value) is not TypedText:
-        return value
+        return payload.copy(value)
     kind = TYPE_BY_CODE[value.type_code]
     return b64decode(value) if kind is bytes else read(value, kind)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from base64 import b64decode
 from collections.abc import Callable
 from datetime import datetime
 from enum import Enum
@@ -126,6 +127,10 @@ def _decode_hook(value: Any, kind: Any) -> Any:
     return decode(value, kind)
 
 
+def _bytes_hook(value: Any, _: Any) -> bytes:
+    return b64decode(value, validate=True) if isinstance(value, str) else bytes(value)
+
+
 @cache
 def _strict_converter() -> Converter:
     """Return a cattrs converter that never coerces, for example a string to a number."""
@@ -135,6 +140,7 @@ def _strict_converter() -> Converter:
     converter.register_structure_hook(float, _exact_type_hook(float, int))
     for scalar in (*hints.SCALARS, datetime, Path):
         converter.register_structure_hook(scalar, scalars.read)
+    converter.register_structure_hook(bytes, _bytes_hook)
     converter.register_structure_hook(Enum, _decode_hook)
     converter.register_structure_hook_func(hints.is_model, models.to_model)
     converter.register_structure_hook_func(

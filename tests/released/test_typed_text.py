@@ -86,3 +86,30 @@ def test_0_11_refuses_to_forward_a_typed_outbox_row(show, queue, url):
     assert "needs buquet 0.12" in printed
     assert json.loads(columns["call"])["input"] == {"value": str(ID)}
     assert not list(queue.list())
+
+
+ANNOTATED_WORKER = """
+import sys
+from buquet import Registry, Worker, connect
+
+tasks = Registry()
+
+
+@tasks.task("show")
+def show(id: str, data: bytes):
+    print(repr([id, data]))
+
+
+Worker(connect(sys.argv[1]), tasks).drain()
+"""
+
+
+def test_0_12_passes_text_where_an_annotated_parameter_was_given_another_type(tasks, url):
+    @tasks.task("show")
+    def show(id: str, data: bytes): ...
+
+    show.submit(ID, b"a")
+
+    printed = run_program(released_package("aedc7271"), ANNOTATED_WORKER, url)
+
+    assert printed == repr([str(ID), "YQ=="])

@@ -99,7 +99,7 @@ def test_an_annotation_that_cannot_be_resolved_affects_only_its_parameter(tasks)
 
     assert export.result(finished(tasks, export.submit(ID, "a"))) == repr([ID, "a"])
     with pytest.raises(InvalidPayload, match=r"input\.to .* name 'Path' is not defined"):
-        export.submit(ID, DAY)
+        export.submit(ID, {DAY})
 
 
 def test_a_class_may_be_defined_below_its_function(tasks, monkeypatch):

@@ -1,8 +1,9 @@
-"""UUIDs, dates, decimals and bytes reach a parameter that has no annotation."""
+"""UUIDs, dates, decimals and bytes reach a parameter whose annotation doesn't name them."""
 
 import json
 import pickle
 import random
+from dataclasses import dataclass
 from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
 from decimal import Decimal
 from typing import Any
@@ -143,23 +144,115 @@ def test_value_arrives_beside_annotated_parameters(tasks):
 
 
 @pytest.mark.parametrize(
+    "annotation",
+    [str, int, list, dict, object, list[str], dict[str, list[int]], str | None, "Undefined"],
+    ids=str,
+)
+def test_annotation_with_only_json_types_accepts_the_same_values(tasks, annotation):
+    def function(value, **more):
+        return repr([value, more])
+
+    function.__annotations__ = {"value": annotation, "more": annotation}
+    show = tasks.task("show")(function)
+
+    for value in VALUES:
+        assert received(tasks, show.submit(value, other=value)) == repr([value, {"other": value}])
+
+
+@dataclass
+class Event:
+    day: date
+    details: dict
+
+
+@pytest.mark.parametrize(
     ("annotation", "value"),
     [
-        (int, DAY),
-        (str, ID),
-        (object, ID),
-        (dict, {"id": ID}),
-        (list[Any], [ID]),
-        ("Undefined", ID),
+        (Event, Event(DAY, {"id": ID, "text": str(ID), "data": b"a"})),
+        (UUID | str, ID),
+        (tuple[date, Any], (DAY, DAY)),
+        (dict[int, str], {1: PRICE}),
+        (set[str], {ID}),
     ],
+    ids=str,
 )
-def test_annotated_parameter_takes_only_what_its_annotation_restores(tasks, annotation, value):
-    def function(value, other=None): ...
+def test_value_arrives_in_the_json_part_of_another_annotation(tasks, annotation, value):
+    def function(value):
+        return repr(value)
 
     function.__annotations__ = {"value": annotation}
 
-    with pytest.raises(InvalidPayload, match=r"^input\.value"):
-        tasks.task("a")(function).submit(value, other=ID)
+    assert received(tasks, tasks.task("show")(function).submit(value)) == repr(value)
+
+
+def test_value_that_its_annotation_restores_records_no_type(tasks):
+    task = echo(tasks, Event).submit(Event(DAY, {"id": str(ID)}))
+
+    assert not defaults.has_types(task.input_defaults)
+
+
+def test_value_and_its_text_have_different_unique_keys_in_a_class(tasks):
+    function = echo(tasks, Event, unique=True)
+
+    ids = [function.submit(Event(DAY, {"id": each})).id for each in (ID, str(ID), ID)]
+
+    assert ids[0] == ids[2] != ids[1]
+
+
+@dataclass
+class Attachment:
+    name: str
+    content: bytes = b""
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [
+        (bytes, b"\xff\x00"),
+        (bytes, "dGV4dA=="),
+        (list[bytes], [b"a", b""]),
+        (set[bytes], {b"a"}),
+        (bytes | None, b"a"),
+        (list[bytes | str], [b"a", "YQ=="]),
+        (list[bytes | UUID], [b"a", ID]),
+        (bytes | Attachment, b"a"),
+        (bytes | Attachment, Attachment("a", b"\xff")),
+        (list[Attachment], [Attachment("a")]),
+    ],
+    ids=str,
+)
+def test_bytes_work_as_the_annotation_of_an_argument_and_a_result(tasks, annotation, value):
+    function = echo(tasks, annotation)
+
+    task = finished(tasks, function.submit(value))
+
+    assert repr(function.received) == repr([value])
+    assert repr(function.result(task)) == repr(value)
+
+
+def test_bytes_are_refused_as_keys(tasks):
+    with pytest.raises(InvalidPayload, match="has the key b'a'"):
+        echo(tasks, dict[bytes, int]).submit({b"a": 1})
+
+
+def test_result_without_an_annotation_has_bytes_in_base64(tasks):
+    function = tasks.task("read")(lambda: {"data": b"\xff"})
+
+    task = finished(tasks, function.submit())
+
+    assert task.output == function.result(task) == {"data": "/w=="}
+    assert task.output_defaults == ""
+
+
+def test_schema_accepts_bytes_only_where_it_names_them(tasks):
+    @tasks.task(input_schema=Attachment, output_schema=Attachment)
+    def attach(name, content) -> Attachment:
+        return Attachment(name, content)
+
+    assert attach.result(finished(tasks, attach.submit("a", b"\xff"))) == Attachment("a", b"\xff")
+    for name in (b"a", ID):
+        with pytest.raises(InvalidPayload, match=r"^input\.name is of type"):
+            attach.submit(name, b"")
 
 
 @pytest.mark.parametrize(
@@ -178,11 +271,6 @@ def test_value_that_would_not_survive_is_refused_with_its_path(tasks, value, say
         declare(tasks).submit(value)
 
     assert not list(tasks.queue.list())
-
-
-def test_bytes_for_an_annotated_parameter_are_refused_with_advice(tasks):
-    with pytest.raises(InvalidPayload, match="convert it first, or leave out the parameter's"):
-        echo(tasks, bytes).submit(b"")
 
 
 def test_list_that_contains_itself_is_refused(tasks):

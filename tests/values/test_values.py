@@ -177,9 +177,9 @@ def test_the_annotation_decides_what_arrives(tasks, hint, value, received):
     ("hint", "value", "says"),
     [
         (UUID, "seven", " is not a valid UUID"),
-        (UUID | str, ID, " is of type UUID, but would arrive as str"),
-        (tuple[date, Any], (DAY, DAY), "[1] is of type date, but would arrive as str"),
-        (set[str], {ID}, ".<item> is of type UUID, but would arrive as str"),
+        (timedelta | float, timedelta(1), " is of type timedelta, but would arrive as float"),
+        (tuple[date, Any], (DAY, {1}), "[1] is of type set, but would arrive as list"),
+        (set[str], {timedelta(1)}, ".<item> is of type timedelta, but would arrive as float"),
         (list[UUID], {ID}, " is of type set, but would arrive as list"),
         (date, TWICE, " is not a valid"),
         (datetime, DAY, " is of type date, but would arrive as datetime"),

@@ -13,7 +13,6 @@ from buquet.core.model import Task
 from buquet.errors import InvalidOptions, InvalidPayload
 from buquet.handlers.handler import Handler
 from buquet.values.encode import encode
-from buquet.values.hints import Unannotated
 
 HandlerLookup = Callable[[str, Any], Handler | None]
 """Returns the handler for a task's type and input, if this process knows it."""
@@ -38,7 +37,7 @@ class ArgumentFilter:
         if not given or not all(isinstance(name, str) for name in given):
             raise InvalidOptions(f"input needs at least one argument, by name, not {given!r}.")
         try:
-            return cls(payload.copy(encode(dict(given), "input", Unannotated)), handler_of)
+            return cls(payload.copy(encode(dict(given), "input")), handler_of)
         except InvalidPayload as error:
             raise InvalidOptions(f"No task can match this filter: {error}") from error
 
