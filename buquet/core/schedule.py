@@ -22,7 +22,7 @@ from buquet.core import keys
 from buquet.core.calls import django_function_of
 from buquet.core.cron import parse_cron, zone
 from buquet.core.retry import RetryPolicy
-from buquet.core.times import format_duration, rfc3339
+from buquet.core.times import plain_datetime, format_duration, rfc3339
 from buquet.errors import InvalidOptions
 from buquet.pickles import public
 
@@ -202,7 +202,7 @@ class Schedule:
 
     def after(self, moment: datetime) -> Iterator[datetime]:
         """Iterate over the due times after `moment`, in order and possibly without end."""
-        return takewhile(self._is_before_end, self._due_times_after(moment))
+        return takewhile(self._is_before_end, self._due_times_after(plain_datetime(moment)))
 
     def _is_before_end(self, due: datetime) -> bool:
         return self.ends_at is None or due < self.ends_at
@@ -219,6 +219,7 @@ class Schedule:
 
     def back_from(self, moment: datetime) -> Iterator[datetime]:
         """Iterate backward over the due times at or before `moment`."""
+        moment = plain_datetime(moment)
         if self.ends_at is not None:
             moment = min(moment, self.ends_at - timedelta(microseconds=1))
         if self.every_seconds is not None:

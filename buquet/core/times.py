@@ -68,7 +68,7 @@ def parse_duration(text: str) -> timedelta:
 
 def seconds(given: Duration, *, what: str) -> timedelta:
     """Convert seconds or a timedelta to a timedelta. `what` names the value in errors."""
-    if isinstance(given, timedelta):
+    if type(given) is timedelta:  # a subclass may do arithmetic only with its own kind
         return given
     number = in_seconds(given)
     if isinstance(number, bool) or not isinstance(number, int | float):
@@ -135,17 +135,27 @@ def moment(value: Any, name: str = "now") -> datetime:
     if not isinstance(value, datetime):
         hint = " Use datetime.fromisoformat()." if isinstance(value, str) else ""
         raise InvalidOptions(f"{name} must be a datetime, not {value!r}.{hint}")
-    if value.tzinfo is UTC:
+    if value.tzinfo is UTC and type(value) is datetime:
         return value
     try:
+        value = plain_datetime(value)
         if value.tzinfo is not None:
             return value.astimezone(UTC)
         # Not by astimezone(): of a time that the clocks skip in spring, that makes one an hour
         # before it.
         second = datetime.fromtimestamp(value.replace(microsecond=0).timestamp(), UTC)
         return second.replace(microsecond=value.microsecond)
-    except (OverflowError, ValueError, OSError) as error:
+    except (OverflowError, ValueError, OSError, TypeError) as error:  # the last: pandas' NaT
         raise InvalidOptions(f"{name}={value!r} can't be converted to UTC.") from error
+
+
+def plain_datetime(value: datetime) -> datetime:
+    """Return a datetime without its subclass, such as pendulum's, whose arithmetic differs."""
+    if type(value) is datetime:
+        return value
+    day = (value.year, value.month, value.day)
+    clock = (value.hour, value.minute, value.second, value.microsecond)
+    return datetime(*day, *clock, tzinfo=value.tzinfo, fold=value.fold)
 
 
 def fields_as_json(value: Any, *but: str) -> dict[str, Any]:
@@ -160,8 +170,9 @@ def fields_as_json(value: Any, *but: str) -> dict[str, Any]:
 @lru_cache(maxsize=256)
 def rfc3339(moment: datetime) -> str:
     """Format a time as it is stored: in UTC, with microseconds."""
-    # msgspec is quicker, but leaves out a fraction of zero, and refuses subclasses.
-    if moment.microsecond and moment.tzinfo is UTC and type(moment) is datetime:
+    # msgspec is quicker, but leaves out a fraction of zero, and refuses subclasses. Under freezegun,
+    # the name `datetime` itself stands for a subclass.
+    if moment.microsecond and moment.tzinfo is UTC and type(moment).__module__ == "datetime":
         return msgspec.json.encode(moment)[1:-1].decode()
     return moment.isoformat(timespec="microseconds").replace("+00:00", "Z")
 

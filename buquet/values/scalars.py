@@ -11,7 +11,7 @@ from typing import Any
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
-from buquet.core import payload
+from buquet.core import payload, times
 from buquet.core.typed_text import TypedText
 from buquet.values import hints
 
@@ -42,7 +42,8 @@ def write(value: Any) -> str | float:
     if isinstance(value, bytes):
         return b64encode(value).decode()
     if isinstance(value, timedelta):
-        exact = Decimal(value // timedelta.resolution).scaleb(-6, _DECIMAL_CONTEXT)
+        span = times.seconds(value, what="A duration")
+        exact = Decimal(span // timedelta.resolution).scaleb(-6, _DECIMAL_CONTEXT)
         # A float has too few digits for the microseconds of centuries.
         return float(exact) if Decimal(str(float(exact))) == exact else str(exact)
     if isinstance(value, date | time):
