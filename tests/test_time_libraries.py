@@ -23,8 +23,7 @@ pytestmark = pytest.mark.long  # the libraries are in that group
 FROZEN_AT = "2031-05-06T07:08:09.123456+00:00"
 
 
-def use_every_time_option(url, at, span):
-    """Pass `at(hours from now)` and `span(seconds)` to each option that takes a time."""
+def declare_tasks(at, span):
     tasks = Registry()
     policy = RetryPolicy(initial_seconds=span(1), max_seconds=span(9))
 
@@ -41,6 +40,17 @@ def use_every_time_option(url, at, span):
     @tasks.periodic(every=span(7200), starts_at=at(50), ends_at=at(60), ttl=span(60))
     def tick(): ...
 
+    return tasks, echo, later
+
+
+def use_every_time_option(url, at, span):
+    """Pass `at(hours from now)` and `span(seconds)` to each option that takes a time."""
+    use_queue(url, at, span)
+    use_test_modes(url, at, span)
+
+
+def use_queue(url, at, span):
+    tasks, echo, later = declare_tasks(at, span)
     with connect(url) as queue:
         tasks.bind(queue)
         worker = Worker(queue, tasks, lease=span(60), grace=span(5), prune_after=span(86400))
@@ -77,6 +87,10 @@ def use_every_time_option(url, at, span):
             == 4
         )
 
+
+def use_test_modes(url, at, span):
+    tasks, echo, _ = declare_tasks(at, span)
+    now, start = datetime.now(UTC), at(1)
     with connect(url, immediate=True) as queue:
         tasks.bind(queue)
         Worker(queue, tasks)

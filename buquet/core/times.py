@@ -138,13 +138,13 @@ def moment(value: Any, name: str = "now") -> datetime:
     if value.tzinfo is UTC and type(value) is datetime:
         return value
     try:
-        value = plain_datetime(value)
-        if value.tzinfo is not None:
-            return value.astimezone(UTC)
+        plain = plain_datetime(value)
+        if plain.tzinfo is not None:
+            return plain.astimezone(UTC)
         # Not by astimezone(): of a time that the clocks skip in spring, that makes one an hour
         # before it.
-        second = datetime.fromtimestamp(value.replace(microsecond=0).timestamp(), UTC)
-        return second.replace(microsecond=value.microsecond)
+        second = datetime.fromtimestamp(plain.replace(microsecond=0).timestamp(), UTC)
+        return second.replace(microsecond=plain.microsecond)
     except (OverflowError, ValueError, OSError, TypeError) as error:  # the last: pandas' NaT
         raise InvalidOptions(f"{name}={value!r} can't be converted to UTC.") from error
 
@@ -170,8 +170,8 @@ def fields_as_json(value: Any, *but: str) -> dict[str, Any]:
 @lru_cache(maxsize=256)
 def rfc3339(moment: datetime) -> str:
     """Format a time as it is stored: in UTC, with microseconds."""
-    # msgspec is quicker, but leaves out a fraction of zero, and refuses subclasses. Under freezegun,
-    # the name `datetime` itself stands for a subclass.
+    # msgspec is quicker, but leaves out a fraction of zero, and refuses subclasses. Under
+    # freezegun, the name `datetime` itself stands for a subclass.
     if moment.microsecond and moment.tzinfo is UTC and type(moment).__module__ == "datetime":
         return msgspec.json.encode(moment)[1:-1].decode()
     return moment.isoformat(timespec="microseconds").replace("+00:00", "Z")

@@ -84,8 +84,8 @@ def test_a_wrong_argument_is_refused_at_the_call_and_nothing_is_stored(
         add.submit(1)  # type: ignore[call-arg]
     with pytest.raises(TypeError, match="unexpected keyword argument 'wrong'"):
         add.submit_many([{"left": 1, "right": 2}, {"left": 1, "right": 2, "wrong": 1}])
-    with pytest.raises(InvalidPayload, match=r"input\.right is of type datetime"):
-        add.submit(1, START)  # type: ignore[arg-type]
+    with pytest.raises(InvalidPayload, match=r"input\.right is of type complex"):
+        add.submit(1, 1j)  # type: ignore[arg-type]
 
     assert not list(queue.list())
 

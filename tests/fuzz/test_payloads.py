@@ -9,6 +9,7 @@ import json
 import math
 import pathlib
 import uuid
+from base64 import b64encode
 from collections import OrderedDict, UserDict, defaultdict, deque
 from collections.abc import Iterator
 from pathlib import Path
@@ -109,11 +110,13 @@ def converted(result: Any) -> Any:
     match result:
         case dict():
             return {
-                key if isinstance(key, str) else json.dumps(key): converted(item)
+                converted(key) if isinstance(key, str | bytes) else json.dumps(key): converted(item)
                 for key, item in result.items()
             }
         case list() | tuple() | set() | frozenset() | deque():
             return [converted(each) for each in result]
+        case bytes():
+            return b64encode(result).decode()
         case dt.date():
             return result.isoformat()
         case dt.timedelta():

@@ -109,15 +109,6 @@ def as_process_1() -> tuple[str, ...]:
     return prefix
 
 
-def with_own_mounts() -> tuple[str, ...]:
-    """Return the prefix that gives a command a mount namespace. Skip the test if there is none."""
-    user = ("--map-root-user",) if os.geteuid() else ()
-    prefix = ("unshare", *user, "--mount")
-    if not shutil.which("unshare") or subprocess.run([*prefix, "true"], check=False).returncode:
-        pytest.skip("This user can't make mount namespaces here.")
-    return prefix
-
-
 def finishes_in_child(act):
     pid = os.fork()
     if pid == 0:

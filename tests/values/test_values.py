@@ -162,7 +162,6 @@ def test_json_that_needs_no_conversion_is_not_checked(tasks, hint, value):
         (set[int], [1, 1], {1}),
         (Any, Size.M, "m"),
         (Size | str, Size.M, "m"),
-        (date, type("FrozenDate", (date,), {})(2030, 1, 2), DAY),
     ],
 )
 def test_the_annotation_decides_what_arrives(tasks, hint, value, received):
@@ -171,6 +170,16 @@ def test_the_annotation_decides_what_arrives(tasks, hint, value, received):
     finished(tasks, function.submit(value))
 
     assert repr(function.received) == repr([received])
+
+
+def test_subclass_of_date_arrives_as_a_date_with_a_warning(tasks):
+    function = echo(tasks, date)
+
+    with pytest.warns(LossyValueWarning, match="of type Holiday, but would arrive as date"):
+        task = function.submit(type("Holiday", (date,), {})(2030, 1, 2))
+    finished(tasks, task)
+
+    assert repr(function.received) == repr([DAY])
 
 
 @pytest.mark.parametrize(

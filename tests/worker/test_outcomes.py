@@ -113,8 +113,8 @@ def test_locals_of_failed_handler_are_freed_immediately(
         gc.enable()
 
 
-def returns_bytes(input: int) -> bytes:
-    return b"raw"
+def returns_complex(input: int) -> complex:
+    return 1j
 
 
 def reports_too_much(input: int, context: TaskContext) -> None:
@@ -132,10 +132,10 @@ def reschedules_for_ever(input: int) -> None:
 @pytest.mark.parametrize(
     ("handler", "place"),
     [
-        (returns_bytes, "returns_bytes"),
+        (returns_complex, "returns_complex"),
         (reschedules_for_ever, "reschedules_for_ever"),
         (dict, "dict"),
-        (partial(returns_bytes), "partial"),
+        (partial(returns_complex), "partial"),
         (reports_too_much, "test_outcomes.py:{}"),
         (submits_a_set, "test_outcomes.py:{}"),
     ],
@@ -372,9 +372,9 @@ def test_the_log_shows_where_an_error_was_raised_from_the_first_line_of_user_cod
 def test_an_output_that_is_not_json_is_logged_without_a_traceback(
     world: World, caplog: pytest.LogCaptureFixture
 ) -> None:
-    run_one(world, returns_bytes)
+    run_one(world, returns_complex)
 
-    assert "output is of type bytes" in caplog.text
+    assert "output is of type complex" in caplog.text
     assert "Traceback" not in caplog.text
 
 

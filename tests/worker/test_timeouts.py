@@ -443,7 +443,7 @@ def test_a_hook_that_fails_is_logged_and_harms_nothing(
     assert "the hook is broken" in caplog.text
 
 
-@pytest.mark.parametrize("output", [b"raw", float("nan")], ids=["bytes", "nan"])
+@pytest.mark.parametrize("output", [1j, float("nan")], ids=["complex", "nan"])
 def test_an_output_that_is_not_json_reaches_the_error_hook(queue: Queue, output: Any) -> None:
     told: list[str] = []
     worker = Worker(queue, check=False)

@@ -128,14 +128,14 @@ def test_invalid_reschedule_fails_the_task_with_a_reason(
 @pytest.mark.parametrize(
     ("output", "path"),
     [
-        ({"when": b"raw"}, "output.when"),
+        ({"when": bytearray(b"raw")}, "output.when"),
         ([1, {"a": 2j}], r"output\[1\].a"),
         (float("nan"), "output"),
         ({1: 2, "1": 3}, "output"),
         (object(), "output"),
         ("x" * MAX_PAYLOAD_BYTES, "output"),
     ],
-    ids=["bytes", "complex", "nan", "key", "object", "too large"],
+    ids=["bytearray", "complex", "nan", "key", "object", "too large"],
 )
 def test_an_output_that_is_not_json_fails_the_task_and_names_the_path(
     world: World, output: Any, path: str

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+import os
+import shutil
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
-
-from tests.support.processes import with_own_mounts
 
 pytestmark = pytest.mark.long
 
@@ -22,6 +22,15 @@ with buquet.connect(sys.argv[1]) as queue:
         queue.submit("greet")
         queue.store.close()
 """
+
+
+def with_own_mounts() -> tuple[str, ...]:
+    """Return the prefix that gives a command a mount namespace. Skip the test if there is none."""
+    user = ("--map-root-user",) if os.geteuid() else ()
+    prefix = ("unshare", *user, "--mount")
+    if not shutil.which("unshare") or subprocess.run([*prefix, "true"], check=False).returncode:
+        pytest.skip("This user can't make mount namespaces here.")
+    return prefix
 
 
 def submit_and_examine(folder: Path, set_up: str) -> tuple[str, subprocess.CompletedProcess[str]]:
