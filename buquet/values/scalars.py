@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import sys
 from base64 import b64decode, b64encode
-from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Context, Decimal
 from typing import Any
 from uuid import UUID
-from zoneinfo import ZoneInfo
+from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from buquet.core import payload, times
 from buquet.core.typed_text import TypedText
@@ -55,7 +54,7 @@ def write(value: Any) -> str | float:
 def read(value: Any, kind: Any) -> Any:
     """Return JSON as one of the `hints.SCALARS`, or raise `Misfit`."""
     kind = hints.pydantic_scalar_class(kind) or kind
-    with suppress(ValueError, TypeError, ArithmeticError, LookupError, OSError):  # last two: zones
+    try:
         if issubclass(kind, timedelta):
             seconds = Decimal(str(value), _DECIMAL_CONTEXT).quantize(
                 Decimal("1e-6"), context=_DECIMAL_CONTEXT
@@ -65,6 +64,12 @@ def read(value: Any, kind: Any) -> Any:
             return kind(Decimal(str(value), _DECIMAL_CONTEXT))
         if isinstance(value, str):
             return _parse_time(value, kind) if issubclass(kind, date | time) else kind(value)
+    except ZoneInfoNotFoundError:
+        name = value.partition("[")[2].removesuffix("]")
+        reason = f"is in the time zone {name!r}, which this machine lacks: upgrade tzdata"
+        raise hints.Misfit("", reason) from None
+    except (ValueError, TypeError, ArithmeticError, LookupError, OSError):  # the last two: zones
+        pass
     raise hints.invalid_value(kind)
 
 

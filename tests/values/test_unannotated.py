@@ -369,3 +369,11 @@ def test_sqlite_counts_such_tasks_without_decoding_them(sqlite_queue):
 
     assert not left_to_read
     assert [counts.unfinished.pending for counts in tally.by_name()] == [4]
+
+
+def test_error_names_a_time_zone_that_the_worker_lacks(tasks):
+    echo(tasks, datetime)
+
+    task = tasks.queue.submit("echo", {"value": "2030-01-31T09:00:00+05:30[Asia/Atlantis]"})
+
+    assert "time zone 'Asia/Atlantis'" in finished(tasks, task).last_error

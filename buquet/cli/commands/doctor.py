@@ -29,11 +29,12 @@ from buquet.client import hints
 from buquet.client.query.stats import Stats, total_late
 from buquet.client.queue import Queue
 from buquet.client.schedule_sync import describe_undeclared, undeclared_schedules
-from buquet.core import texts
+from buquet.core import keys, texts
 from buquet.core.calls import describe_type
 from buquet.core.records import ALL_TASK_TYPES, pause_ends
-from buquet.errors import BuquetError
+from buquet.errors import BuquetError, DamagedObject, ScheduleNotFound
 from buquet.process.exits import FAILED
+from buquet.store import walk
 from buquet.version import VERSION
 
 TASK_OVERDUE_AFTER = timedelta(minutes=5)
@@ -206,12 +207,24 @@ def _check_pauses(queue: Queue) -> Iterator[Finding]:
     yield ok_or_problem("pauses", fault if paused else "", "Nothing is paused.")
 
 
+def _describe_unreadable_schedules(queue: Queue, readable: set[str]) -> Iterator[str]:
+    for listed in walk(queue.store, keys.SCHEDULES):
+        name = listed.key.removeprefix(keys.SCHEDULES).removesuffix(".json")
+        if name not in readable:
+            try:
+                queue.schedules.get(name)
+            except DamagedObject as error:
+                yield f"Schedule {name} can't be read, so it may have stopped. {error}"
+            except ScheduleNotFound:
+                continue
+
+
 def _check_schedules(queue: Queue) -> Iterator[Finding]:
     now = queue.now()
     schedules = list(queue.schedules)
-    if not schedules:
+    faults = list(_describe_unreadable_schedules(queue, {each.name for each in schedules}))
+    if not schedules and not faults:
         return
-    faults = []
     served = _types_with_live_workers(queue)
     if dropped := undeclared_schedules(queue, schedules):
         faults.append(describe_undeclared(dropped))

@@ -464,3 +464,16 @@ def test_without_a_worker_nothing_is_said_about_outcomes_or_threads(cli, queue):
     queue.submit("email")
 
     assert not levels(cli("doctor")).keys() & {"outcomes", "threads"}
+
+
+def test_schedule_in_an_unknown_time_zone_is_reported(cli: Cli, queue: Queue) -> None:
+    queue.schedules.save("report", "email", cron="@yearly", timezone="Asia/Calcutta")
+    (key,) = (each.key for each in walk(queue.store, "schedules/"))
+    stored = queue.store.get(key)
+    queue.store.delete([key])
+    queue.store.put(key, stored.body.replace(b"Calcutta", b"Atlantis"))
+
+    result = cli("doctor")
+
+    assert levels(result)["schedules"] == "warn"
+    assert re.search(r"schedules\t.*report.*Asia/Atlantis", result.stdout)
