@@ -92,11 +92,13 @@ def parse_json(text: str | bytes, label: str, advice: str = "") -> Any:
         if compact > MAX_PAYLOAD_BYTES + 1024:
             raise _too_large_error(label, MAX_PAYLOAD_BYTES)
     try:
-        return codec.loads(text if isinstance(text, str) else text.decode("utf-8-sig"))
+        document = codec.loads(text if isinstance(text, str) else text.decode("utf-8-sig"))
+        codec.check_depth(document)  # Python 3.14 parses more levels than it can encode or quote
     except ValueError as error:
         is_encoding = isinstance(error, UnicodeDecodeError)
         reason = "it is not valid UTF-8. Save it as UTF-8" if is_encoding else str(error)
         raise InvalidOptions(f"{label} is not JSON: {reason.rstrip('.')}.{advice}") from error
+    return document
 
 
 def read_input(given: str) -> Any:

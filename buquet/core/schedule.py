@@ -22,7 +22,7 @@ from buquet.core import keys
 from buquet.core.calls import django_function_of
 from buquet.core.cron import parse_cron, zone
 from buquet.core.retry import RetryPolicy
-from buquet.core.times import plain_datetime, format_duration, rfc3339
+from buquet.core.times import format_duration, plain_datetime, rfc3339
 from buquet.errors import InvalidOptions
 from buquet.pickles import public
 

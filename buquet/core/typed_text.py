@@ -8,6 +8,7 @@ The types are stored in the input's note: see `core.defaults`.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import cache
 from typing import Any
 
 from buquet.core import payload
@@ -25,8 +26,13 @@ def mark(text: str, type_code: int) -> str:
     if not type_code:
         return text
     marked = TypedText(text)
-    marked.type_code = type_code
+    marked.__dict__ = _shared_attributes(type_code)  # its own would triple its size
     return marked
+
+
+@cache
+def _shared_attributes(type_code: int) -> dict[str, int]:
+    return {"type_code": type_code}
 
 
 def type_codes(value: Any) -> bytes:

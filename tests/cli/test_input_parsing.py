@@ -350,3 +350,14 @@ def test_an_input_is_found_however_its_json_is_spaced(cli, queue, typed):
     queue.submit("a", {"id": 8, "to": "ZoëB"})
 
     assert [each.id for each in queue.list(input=typed)] == [task.id]
+
+
+@pytest.mark.parametrize("depth", [200, 40_000])
+@pytest.mark.parametrize("form", ["{}", '{{"type": "a", "headers": {}}}'], ids=["array", "line"])
+def test_submit_many_refuses_deep_nesting_before_it_encodes_or_quotes_it(cli, form, depth):
+    nested = '{"a":' * depth + "null" + "}" * depth
+
+    result = cli("submit-many", "-", input=form.format(f"[{nested}]"))
+
+    assert result.exit_code == 2
+    assert "it is nested" in result.stderr

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import subprocess
+import sys
 from typing import Any
 
 import pytest
@@ -66,3 +68,36 @@ def test_size_estimate_never_exceeds_json_size(value: int) -> None:
     least, _ = _check_size_and_depth(payload, "input", 0, {})
 
     assert least <= len(json.dumps(payload, separators=(",", ":")))
+
+
+UNDER_A_MEMORY_CAP = """
+import resource
+from uuid import UUID
+from buquet import PayloadTooLarge, Registry, connect
+
+resource.setrlimit(resource.RLIMIT_AS, (2**31, 2**31))
+tasks = Registry()
+tasks.bind(connect("memory:"))
+value = {value}
+before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+for annotation in (object, {annotation}):
+    def keep(value: annotation): ...
+
+    try:
+        tasks.task(annotation.__name__)(keep).submit(value)
+    except PayloadTooLarge:
+        print((resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before) // 1000)
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("value", "annotation"),
+    [("bytes(700 * 2**20)", "bytes"), ("[UUID(int=1)] * 2_000_000", "list[UUID]")],
+)
+def test_huge_typed_value_is_refused_before_it_is_converted(value: str, annotation: str) -> None:
+    program = UNDER_A_MEMORY_CAP.format(value=value, annotation=annotation)
+
+    printed = subprocess.check_output([sys.executable, "-c", program], text=True)
+
+    assert [int(megabytes) < 100 for megabytes in printed.split()] == [True, True]
