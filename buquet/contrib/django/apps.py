@@ -16,7 +16,7 @@ from buquet.client.sandbox import is_test_run
 from buquet.contrib import celery_store_warning
 from buquet.contrib.django.config import QueueConfig
 from buquet.contrib.django.loading import import_tasks, import_urls
-from buquet.contrib.django.queues import queue_opened, real_store_locations
+from buquet.contrib.django.queues import open_queues, queue_opened, real_store_locations
 from buquet.contrib.django.site import (
     HAS_DJANGO_TASKS,
     backend_of,
@@ -35,13 +35,20 @@ class BuquetConfig(AppConfig):  # type: ignore[misc]  # Django has no types
     name = "buquet.contrib.django"
     label = "buquet"
 
+    def import_models(self) -> None:
+        """Set up the site's queues. In `ready`, that would be too late for the apps before ours."""
+        super().import_models()
+        queue_opened.connect(register_site_with_queue)
+        for queue in open_queues():  # their modules may have opened one on import
+            if queue.intake.import_site_tasks is None:
+                register_site_with_queue(queue=queue)
+
     def ready(self) -> None:
         """Record the site's real stores before tests change the settings, and register checks."""
         real_store_locations()
         checks.register(check_time_zones)
         checks.register(check_url_setting)
         checks.register(check_celery_store)
-        queue_opened.connect(register_site_with_queue)
         if HAS_DJANGO_TASKS:
             # Django checks TASKS only in a process that has imported its tasks.
             from buquet.contrib.django import compat  # noqa: F401, PLC0415 -- it needs django.tasks

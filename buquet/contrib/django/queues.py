@@ -141,6 +141,11 @@ def _first_backend_on_same_store(alias: str) -> str:
     return next(other for other, place in places.items() if place == places[alias])
 
 
+def open_queues() -> list[Queue]:
+    """Return the queues that came from `open_queue`."""
+    return list(_backend_aliases_by_queue)
+
+
 def is_site_queue(queue: Queue) -> bool:
     """Return whether a queue came from `open_queue`."""
     return queue in _backend_aliases_by_queue

@@ -98,3 +98,63 @@ def test_arguments_of_a_prepared_django_task_are_checked(queue: Queue) -> None:
         queue.schedules.save("sum", add.prepare(1), every=3600)
 
     assert list(queue.schedules) == []
+
+
+APP_CONFIG = """
+from django.apps import AppConfig
+from buquet.contrib.django import get_queue
+
+{early}
+
+class Shop(AppConfig):
+    name = "shop"
+
+    def ready(self):
+        @get_queue().middleware
+        def trace(submission):
+            yield
+
+        from shop.tasks import sync
+
+        print(get_queue().schedules.save("in ready", sync.task_type, {{}}, every=60).ttl_seconds)
+"""
+
+USE_QUEUE = """
+import django
+
+django.setup()
+from buquet.contrib.django import get_queue
+from shop.tasks import sync
+
+print(get_queue().schedules.save("by name", "shop.tasks.sync", {}, every=60).ttl_seconds)
+print(get_queue().get(sync.submit(7).id).status)
+get_queue().cancel(sync.using(delay=60).submit(7).id)
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("apps", "early"),
+    [
+        (["buquet.contrib.django", "shop"], ""),
+        (["shop", "buquet.contrib.django"], ""),
+        (["shop", "buquet.contrib.django"], "get_queue()"),
+    ],
+    ids=["first", "last", "last, and opened on import"],
+)
+def test_queue_that_an_app_opens_early_is_set_up(tmp_path: Path, apps: list[str], early: str):
+    backends = {"default": {"BACKEND": BACKEND, "OPTIONS": {"url": "memory:", "immediate": True}}}
+    hook = "\n@tasks.on_cancelled\ndef note(task): print('hook')\n"
+    (tmp_path / "settings.py").write_text(f"INSTALLED_APPS = {apps}\nTASKS = {backends}")
+    (tmp_path / "shop").mkdir()
+    (tmp_path / "shop" / "apps.py").write_text(APP_CONFIG.format(early=early))
+    (tmp_path / "shop" / "tasks.py").write_text(TASKS + hook)
+
+    printed = subprocess.check_output(
+        [sys.executable, "-c", USE_QUEUE],
+        cwd=tmp_path,
+        env=os.environ | {"DJANGO_SETTINGS_MODULE": "settings"},
+        text=True,
+    )
+
+    assert printed.split() == ["600.0", "600.0", "completed", "hook"]
