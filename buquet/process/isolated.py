@@ -26,6 +26,7 @@ from attrs import evolve
 
 from buquet.client.queue import Queue
 from buquet.client.registry import Registry
+from buquet.clock import SystemClock
 from buquet.concurrency.threads import new_thread
 from buquet.concurrency.user_code import own_context
 from buquet.core.model import Task
@@ -69,6 +70,7 @@ from buquet.worker.execute.processes import (
 )
 from buquet.worker.execute.tracebacks import describe
 from buquet.worker.jobs import Claim
+from buquet.worker.memory import MemoryLimit
 from buquet.worker.signals import signal_handlers
 from buquet.worker.worker import Worker, in_isolated_child, worker_parts_of
 
@@ -113,6 +115,9 @@ def main() -> None:
             for hook in parts.task_hooks.startup:
                 parts.queue.hooks.call(hook)
             refuse_threads_patched_by("gevent", "eventlet")
+            memory_limit = None
+            if blueprint.max_memory:
+                memory_limit = MemoryLimit(blueprint.max_memory, SystemClock(), "A child process")
         except Exception as error:  # noqa: BLE001 -- the worker reports it
             channel.send(
                 StartupMessage(str(error) if isinstance(error, BuquetError) else describe(error))
@@ -120,14 +125,21 @@ def main() -> None:
             return
         # Again, since the application may have installed handlers of its own.
         with parts.queue, signal_handlers(STOP_SIGNALS, lambda *_: None):
-            _AttemptServer(channel, parts, idle_group).serve()
+            _AttemptServer(channel, parts, idle_group, memory_limit).serve()
             for hook in parts.task_hooks.shutdown:
                 parts.queue.hooks.call_and_log_errors(hook)
 
 
 class _AttemptServer:
-    def __init__(self, channel: Channel, parts: WorkerParts, idle_group: int) -> None:
+    def __init__(
+        self,
+        channel: Channel,
+        parts: WorkerParts,
+        idle_group: int,
+        memory_limit: MemoryLimit | None,
+    ) -> None:
         self._channel = channel
+        self._memory_limit = memory_limit
         self._parts = parts
         self._idle_group = idle_group
         self._pid = os.getpid()
@@ -165,6 +177,7 @@ class _AttemptServer:
             finished,
             has_leftover_processes=_group_has_processes(self._pid),
             has_changed_pauses=inspector.count_own_pause_changes() != pause_changes,
+            memory_excess=self._memory_limit.describe_excess() if self._memory_limit else "",
         )
         self._channel.send(finished)
         return True

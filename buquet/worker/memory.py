@@ -1,4 +1,4 @@
-"""Compares a worker's resident memory with `max_memory`."""
+"""Compares the resident memory of a worker, or of its isolated child, with `max_memory`."""
 
 from __future__ import annotations
 
@@ -22,24 +22,28 @@ STATM_PATH = "/proc/self/statm"
 def resident_bytes() -> int:
     """Return how much of this process's memory is in RAM.
 
+    On Linux, that leaves out mapped files, whose pages the kernel can drop or share.
+
     Raises:
         OSError: if the system doesn't tell.
         ImportError: if that takes psutil, which isn't installed.
     """
     try:
         with open(STATM_PATH, "rb", buffering=0) as file:  # noqa: PTH123 -- for speed
-            return int(file.read().split()[1]) * mmap.PAGESIZE
+            _, resident, of_files, *_ = file.read().split()
+            return (int(resident) - int(of_files)) * mmap.PAGESIZE
     except OSError:
         import psutil  # type: ignore[import-untyped]  # noqa: PLC0415 -- Linux doesn't need it
 
-        return int(psutil.Process().memory_info().rss)
+        memory = psutil.Process().memory_info()
+        return int(memory.rss - getattr(memory, "shared", 0))
 
 
 class MemoryLimit:
     """Tells when a run has outgrown `max_memory`."""
 
-    def __init__(self, limit: int, clock: Clock) -> None:
-        """Measure the memory of a worker that has not run any task yet.
+    def __init__(self, limit: int, clock: Clock, name: str = "This worker") -> None:
+        """Measure the memory of a process that has not run any task yet.
 
         Raises:
             ConfigurationError: if the memory can't be read.
@@ -60,8 +64,9 @@ class MemoryLimit:
             # With the given limit, every process would stop after its first task.
             self._limit = 2 * initial
             logger.warning(
-                "This worker uses %s before its first task, which is more than max_memory (%s). "
-                "Raise the limit. Until you do, the worker stops above %s.",
+                "%s uses %s before its first task, which is more than max_memory (%s). "
+                "Raise the limit. Until you do, it stops above %s.",
+                name,
                 *map(_in_megabytes, (initial, limit, self._limit)),
             )
 

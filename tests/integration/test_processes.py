@@ -175,6 +175,64 @@ def test_leaking_processes_are_replaced_and_each_task_runs_once(environment, que
     assert min(sizes) > 300
 
 
+MAPPING_APP = """
+import mmap, os, time
+from buquet import Worker, connect
+
+worker = Worker(connect(), threads=1)
+kept = []
+
+def leak(_):
+    kept.append(b"x" * 40_000_000)
+    time.sleep(0.05)
+    return os.getpid()
+
+def read_mapped_file(_):
+    with open("large", "rb") as file:
+        kept.append(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))
+    kept[-1].find(b"missing")
+    time.sleep(0.05)
+    return os.getpid()
+
+worker.task("isolated-leak", isolate=True)(leak)
+worker.task("isolated-map", isolate=True)(read_mapped_file)
+worker.task("map")(read_mapped_file)
+"""
+
+
+def run_with_max_memory(environment, queue, folder, task_type):
+    """Run twelve tasks, check that each ran once, and return the log and their process ids."""
+    (folder / "mapping.py").write_text(MAPPING_APP)
+    (folder / "large").write_bytes(bytes(40_000_000))
+    tasks = [queue.submit(task_type) for _ in range(12)]
+    arguments = ("mapping:worker", "--max-memory=200MB", "--burst")
+    environment |= {"PYTHONPATH": str(REPO)}
+    with worker_process(environment, *arguments, folder=folder) as worker:
+        log = end(worker, within=120)
+
+    ended = [queue.get(task.id) for task in tasks]
+    assert worker.returncode == 0
+    assert {(task.status, task.attempt) for task in ended} == {("completed", 1)}
+    return log, Counter(task.output for task in ended)
+
+
+def test_leaking_isolated_child_is_replaced_between_tasks(environment, queue, tmp_path):
+    log, tasks_by_pid = run_with_max_memory(environment, queue, tmp_path, "isolated-leak")
+
+    sizes = re.findall(r"child process has reached max_memory \(using (\d+) MB", log)
+    assert len(tasks_by_pid) - len(sizes) in (0, 1)
+    assert min(map(int, sizes)) > 200
+    assert 1 < max(tasks_by_pid.values()) <= 5
+
+
+@pytest.mark.parametrize("task_type", ["map", "isolated-map"])
+def test_mapped_files_do_not_count_as_memory(environment, queue, tmp_path, task_type):
+    log, tasks_by_pid = run_with_max_memory(environment, queue, tmp_path, task_type)
+
+    assert len(tasks_by_pid) == 1
+    assert "max_memory" not in log
+
+
 def test_a_successor_runs_tasks_beside_a_lingering_process_and_a_stop_ends_both(environment, queue):
     long = queue.submit("note", WAITING)
     arguments = ("--processes=1", "--max-tasks=1", "--grace=0s", "--lease=60s", "--metrics-port=0")

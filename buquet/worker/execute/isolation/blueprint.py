@@ -166,6 +166,7 @@ class Blueprint:
     """The task types that the worker has selected, if not all."""
     hooks: dict[str, list[Reference]]
     loggers: list[LoggerState]
+    max_memory: int | None
 
     @classmethod
     def of(
@@ -194,6 +195,7 @@ class Blueprint:
                 for kind, hooks in parts.hooks.items()
             },
             loggers=_logger_states(),
+            max_memory=settings.max_memory,
         )
 
 

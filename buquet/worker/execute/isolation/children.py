@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import math
 import os
 import signal
@@ -34,6 +35,8 @@ from buquet.worker.execute.isolation.results import AttemptResultMessage
 from buquet.worker.execute.processes import current_folder, describe_exit, python_command
 from buquet.worker.execute.watchdog import TimedAttempt
 from buquet.worker.settings import Settings
+
+logger = logging.getLogger("buquet.worker.run")
 
 CHILD_START_TIMEOUT_SECONDS = 300.0
 """How long a child may take for its imports and startup hooks."""
@@ -147,8 +150,10 @@ class Child:
             self.stop(REPLACED_CHILD_EXIT_SECONDS)
             raise ChildKilledOnShutdown
         was_interrupted = self._kill_at < math.inf
+        if excess := finished.memory_excess:
+            logger.warning("A child process has reached max_memory (%s); replacing it.", excess)
         # An interrupt may have struck inside a library, and left it in any state.
-        if was_interrupted or finished.has_leftover_processes:
+        if was_interrupted or finished.has_leftover_processes or excess:
             self.stop(REPLACED_CHILD_EXIT_SECONDS)
         # The interrupt was a cancellation, not a timeout. It counts even if the handler caught it.
         if was_interrupted and not attempt.is_interrupted:

@@ -42,6 +42,7 @@ class AttemptResultMessage:
     has_leftover_processes: bool = False
     ran_seconds: float | None = None
     has_changed_pauses: bool = False
+    memory_excess: str = ""
 
 
 @frozen(kw_only=True)
