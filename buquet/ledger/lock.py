@@ -32,6 +32,8 @@ class Lock:
         self._until = EPOCH
         self._is_mine = False
         self._holders_priority = 0
+        self.note = ""
+        """What the last holder has left for the next one."""
 
     def try_acquire(self, span: timedelta, *, priority: int = 0) -> bool:
         """Acquire the lock for a span of time, unless another process holds it.
@@ -62,18 +64,20 @@ class Lock:
             self._is_mine = False
             self._remember_holder(current, span)
 
-    def release(self) -> None:
-        """Let another process acquire the lock at once, if this process holds it."""
+    def release(self, *, after: timedelta = timedelta(0), note: str = "") -> None:
+        """Let another process acquire the lock, at once or after a time, if this one holds it."""
         if not self._is_mine:
             return
         now = self._ledger.now()
         if now < self._until:
-            self._write(now, timedelta(0))
+            self._write(now + after, after, note=note)
 
-    def _write(self, until: datetime, span: timedelta, priority: int = 0) -> bool:
+    def _write(self, until: datetime, span: timedelta, priority: int = 0, note: str = "") -> bool:
         fields: dict[str, object] = {"by": self._ledger.by, "until": rfc3339(until)}
         if priority:
             fields["priority"] = priority
+        if note:
+            fields["note"] = note
         body = json.dumps(fields).encode()
         result = put_if_unchanged(
             self._ledger.store, self._key, body, expected=self._etag, tries=self._ledger.tries
@@ -92,17 +96,18 @@ class Lock:
             self._until = EPOCH
             return
         now = self._ledger.now()
-        until, self._holders_priority = _parse(current.body, now)
+        until, self._holders_priority, self.note = _parse(current.body, now)
         # Respect the holder's lease for at most `span`. Otherwise, a process that does the job once
         # a day, or has a wrong clock, would lock out those that do it every minute.
         self._until = min(until, now + span) if until - now <= self._max_span else now
         self._etag = current.etag
 
 
-def _parse(body: bytes, now: datetime) -> tuple[datetime, int]:
-    """Return the end of a stored lock's lease, and its holder's priority."""
+def _parse(body: bytes, now: datetime) -> tuple[datetime, int, str]:
+    """Return the end of a stored lock's lease, and its holder's priority and note."""
     try:
         fields = codec.loads(body)
-        return max(datetime.fromisoformat(fields["until"]), now), int(fields.get("priority", 0))
+        until = max(datetime.fromisoformat(fields["until"]), now)
+        return until, int(fields.get("priority", 0)), str(fields.get("note", ""))
     except (ValueError, KeyError, TypeError):
-        return now, 0  # nobody holds a lock that can't be read
+        return now, 0, ""  # nobody holds a lock that can't be read

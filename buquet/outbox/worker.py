@@ -26,7 +26,7 @@ class RelayingWorker(Worker):
         if not relays:
             return super()._run_until(ends_at, burst=burst)
         self._outbox_backlog = backlog = Backlog(self.queue, relays, ends_at=ends_at)
-        if burst:
+        if burst or self.settings.prune_after:  # a row would bring its pruned task back
             backlog.relay()
         with backlog.relaying():
             return super()._run_until(ends_at, burst=burst)

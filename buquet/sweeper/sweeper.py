@@ -6,6 +6,7 @@ import logging
 from collections.abc import Callable, Mapping
 from contextlib import closing, suppress
 from datetime import timedelta
+from functools import partial
 
 from attrs import define, field, fields
 
@@ -198,6 +199,7 @@ class SweepRunner:
                 self._plan(SweepReport(), ahead)
             except BuquetError as error:
                 logger.warning("Could not plan schedules; the first sweep will retry: %s", error)
+        self._prune_at_start()
         while not stop.wait(interval.total_seconds()):
             try:
                 if lock.try_acquire(interval * 1.9):
@@ -210,8 +212,21 @@ class SweepRunner:
                 logger.warning("A sweep failed; the next one will retry: %s", error)
                 if metrics := lazy_metrics.load():
                     metrics.count_store_error("sweep")
-        with suppress(BuquetError):  # it lapses by itself
-            without_retries(lock.release)
+        self._release_locks(lock)
+
+    def _prune_at_start(self) -> None:
+        """Prune without waiting for the first sweep, since the worker may be replaced before it."""
+        try:
+            if self._pruner is not None:
+                self._pruner.prune_in_turn(self._queue.schedules.plan, self._should_stop)
+        except BuquetError as error:
+            logger.warning("Could not prune; the first sweep will retry: %s", error)
+
+    def _release_locks(self, sweep_lock: Lock) -> None:
+        with suppress(BuquetError):  # they lapse by themselves
+            without_retries(sweep_lock.release)
+            if self._pruner is not None:
+                without_retries(partial(self._pruner.hand_over, self._interval))
 
     def describe_unfinished(self, report: SweepReport) -> str:
         """Return a note on why a sweep has left overdue tasks; empty if there is nothing to say."""

@@ -2,6 +2,7 @@
 
 import sys
 from collections import Counter
+from datetime import timedelta
 from functools import partial
 from uuid import UUID
 
@@ -20,7 +21,7 @@ LIMIT_MB = 300
 
 
 class LeakingTasks:
-    """Tasks with a deadline and a UUID, on workers that stop by themselves.
+    """Tasks with a deadline and a UUID, on workers that prune, and stop by themselves.
 
     In a release that lacks them, the app does without `max_memory` and UUIDs as its users would:
     it sets `max_tasks`, and passes strings.
@@ -42,6 +43,7 @@ class LeakingTasks:
             worker.settings = evolve(worker.settings, max_memory=LIMIT_MB * 10**6)
         else:
             worker.settings = evolve(worker.settings, max_tasks=(LIMIT_MB - INITIAL_MB) // LEAK_MB)
+        worker.settings = evolve(worker.settings, prune_after=timedelta(days=1))
         worker.on_shutdown(restart)
 
     def begin(self):
@@ -66,7 +68,7 @@ class LeakingTasks:
             task = submit("leak", {"order_id": str(order_id)})
         self._task_ids.append(task.id)
 
-    def _leak(self, order_id, context):
+    def _leak(self, order_id: str, context):
         self._leaks_by_worker[context.task.worker_id] += 1
         self._outcomes.handle(TASK_SECONDS, context)
 
