@@ -63,6 +63,8 @@ def change_schedule(view: View, form: Parameters) -> Redirect:
     elif do == "disable":
         view.queue.schedules.disable(name)
     elif do == "delete":
+        if view.queue.schedules.get(name).is_enabled:
+            raise InvalidOptions(f"Schedule {name!r} has been enabled again. Disable it first.")
         view.queue.schedules.delete(name)
     else:
         raise InvalidOptions(

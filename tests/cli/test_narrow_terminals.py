@@ -1,7 +1,9 @@
 """At 80 columns, views stay short, and hide nothing that a user must type."""
 
 import pytest
+from attrs import evolve
 
+from buquet.cli.output.lists import _task_lines
 from tests.cli.terminal import on_terminal, without_colours
 from tests.support.workers import write_heartbeat
 
@@ -39,3 +41,16 @@ def test_a_worker_with_thousands_of_queues_takes_a_few_lines(queue, shown):
     write_heartbeat(queue, task_types=tuple(queues), queue_by_type=queues)
 
     assert len(shown("workers")) < 600
+
+
+def test_list_says_once_that_the_worker_of_an_expired_task_was_lost(world):
+    task = world.queue().submit("email")
+    error = "worker lost: w1 stopped responding."
+    expiry = evolve(task.history[0], event="expired", details={"reason": "worker lost"})
+
+    def last_line(last_error):
+        expired = evolve(task, history=(expiry,), last_error=last_error)
+        return list(_task_lines(expired, task.created_at, 80))[-1].plain.strip()
+
+    assert last_line(error) == error
+    assert last_line("KeyError: 'a'") == "worker lost: KeyError: 'a'"

@@ -288,3 +288,13 @@ def test_empty_results_suggest_alternative_filters(browser, page):
     text = browser.open(f"/queue/{page}?type=%3Cb%3E&arg=order%3D7").text
 
     assert 'try *.<b> instead. For a string or a Decimal, try order="7" instead.' in text
+
+
+def test_stale_page_does_not_delete_a_schedule_that_was_enabled_again(browser, queue):
+    queue.schedules.save("nightly", "mail", cron="@yearly")
+
+    answer = browser.post("/queue/schedules", [("do", "delete"), ("name", "nightly")])
+
+    assert answer.status == 400
+    assert "Disable it first" in answer.text
+    assert queue.schedules.get("nightly").is_enabled

@@ -156,7 +156,10 @@ def _task_lines(task: Task, now: datetime, width: int) -> Iterator[Text]:
         row.rstrip()
         yield row
         yield Text(f"  {tables.truncate_middle(name, width - 2)}")
-    reasons = (task.expiry_reason, task.cancel_reason, task.last_error)
+    error = task.last_error or ""
+    if task.expiry_reason:  # a lost worker's error begins with the same words
+        error = error.removeprefix(f"{task.expiry_reason}: ")
+    reasons = (task.expiry_reason, task.cancel_reason, error)
     if problem := ": ".join(filter(None, reasons)):
         yield Text(tables.truncate(f"  {clean(problem[:width])}", width), "red")
 
