@@ -66,8 +66,8 @@ def read(value: Any, kind: Any) -> Any:
             return _parse_time(value, kind) if issubclass(kind, date | time) else kind(value)
     except ZoneInfoNotFoundError:
         name = value.partition("[")[2].removesuffix("]")
-        reason = f"is in the time zone {name!r}, which this machine lacks: upgrade tzdata"
-        raise hints.Misfit("", reason) from None
+        reason = f"is not a valid {kind.__name__} here: there is no time zone {name!r}"
+        raise hints.Misfit("", f"{reason}. Upgrade the tzdata package") from None
     except (ValueError, TypeError, ArithmeticError, LookupError, OSError):  # the last two: zones
         pass
     raise hints.invalid_value(kind)
