@@ -6,6 +6,10 @@ from buquet.outbox.backlog import Backlog
 from buquet.outbox.relay import Relay
 from buquet.worker import RunReport, Worker
 
+RELAY_BEFORE_PRUNING_SECONDS = 1.0
+"""For how long a worker that prunes submits the oldest rows before it starts. If it waited for a
+large outbox, stored tasks could expire meanwhile."""
+
 
 class RelayingWorker(Worker):
     """A worker that also submits the tasks that are left in its app's outbox.
@@ -26,8 +30,11 @@ class RelayingWorker(Worker):
         if not relays:
             return super()._run_until(ends_at, burst=burst)
         self._outbox_backlog = backlog = Backlog(self.queue, relays, ends_at=ends_at)
-        if burst or self.settings.prune_after:  # a row would bring its pruned task back
+        if burst:
             backlog.relay()
+        elif self.settings.prune_after:  # an old row would bring its pruned task back
+            soon = self.queue.store.clock.monotonic() + RELAY_BEFORE_PRUNING_SECONDS
+            Backlog(self.queue, relays, ends_at=min(ends_at, soon)).relay()
         with backlog.relaying():
             return super()._run_until(ends_at, burst=burst)
 

@@ -4,6 +4,7 @@
 """
 
 import logging
+import math
 import os
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -24,7 +25,7 @@ from flask_sqlalchemy.session import Session as FlaskSession
 from sqlalchemy.dialects import mysql
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
-from buquet import ConfigurationError, StoreUnavailable
+from buquet import ConfigurationError, StoreUnavailable, Worker
 from buquet.contrib.flask import Buquet
 from buquet.contrib.sqlalchemy import Outbox, submit_on_commit
 from buquet.contrib.sqlalchemy.table import SqlAlchemyTable
@@ -389,6 +390,23 @@ def test_a_burst_forwards_rows_and_runs_their_tasks(site):
     site.worker().run(burst=True)
 
     assert site.ran == [1]
+
+
+@ON_SQLITE
+def test_a_pruning_worker_starts_after_the_oldest_rows_without_waiting_for_all(new_site, clock):
+    site = new_site(BUQUET_CLOCK=clock)
+    site.leave_rows(*range(50))
+    site.queue.ledger.observers.append(lambda _: clock.advance(1))
+    worker = site.buquet.worker(site.app, check=False, prune_after=timedelta(days=1))
+
+    with (
+        patch.object(backlog.Backlog, "relaying", lambda _: nullcontext()),
+        patch.object(Worker, "_run_until", lambda *_, **__: site.stored()),
+    ):
+        stored_at_start = worker._run_until(math.inf, burst=False)
+
+    assert 0 in stored_at_start
+    assert 49 not in stored_at_start
 
 
 def test_a_running_worker_forwards_rows(site, monkeypatch):
