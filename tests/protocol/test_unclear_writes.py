@@ -259,3 +259,25 @@ def test_a_submit_that_wakes_up_without_a_network_is_unclear(world, options, has
         world.queue(Suspended(world.store), seed=2).submit("ok", **options)
 
     assert [task.id for task in queue.list("pending")] == list(raised.value.task_ids)
+
+
+def test_an_ordered_submit_is_unclear_if_its_overdue_write_may_have_arrived_late(world):
+    class Suspended(FaultyStore):
+        delayed = None
+
+        def commit(self, change):
+            self.delayed = change
+            raise UNCLEAR
+
+        def get(self, key, **options):
+            found = super().get(key, **options)
+            if self.delayed:
+                world.store.commit(self.delayed)
+                world.clock.advance(COMMIT_TIME_LIMIT + 1)
+                self.fail_before(len(self.calls) + 1, StoreUnavailable("No network."))
+            return found
+
+    with pytest.raises(SubmitUnclear) as raised:
+        world.queue(Suspended(world.store), seed=2).submit("ok", order_key="key")
+
+    assert [task.id for task in world.queue().list()] == list(raised.value.task_ids)

@@ -22,11 +22,11 @@ from buquet.core import codec, dependencies, id_runs, index, keys, sequences
 from buquet.core.dependencies import MARK_LIFETIME
 from buquet.core.model import DEPENDENCIES, FLAT_KEYS, ORDERED, Batch, Mark, Task, changed
 from buquet.core.transitions import Facts
-from buquet.errors import Contention, StoreUnavailable, StoreUnclear
+from buquet.errors import Contention, StoreError, StoreUnavailable, StoreUnclear
 from buquet.handlers import resolve
 from buquet.ledger.ledger import CHANGE_TIMEOUT_SECONDS, MAX_TRIES, MIN_TRIES, Ledger
 from buquet.ledger.reader import Loaded
-from buquet.store.base import unclear_submit_error
+from buquet.store.base import COMMIT_TIME_LIMIT, unclear_submit_error
 
 RECEIPT = "receipt"
 """The key in `Task.extra` that holds the receipt of the write that stored the task."""
@@ -65,7 +65,13 @@ def store(ledger: Ledger, items: Sequence[Item], unclear_tasks: list[Task]) -> l
     resolve.check_terms(items[0].options, ledger.now())
     receipt = items[0].receipt or next((task.extra[RECEIPT] for task in unclear_tasks), "")
     key = unique.key_of(items[0]) if items[0].is_unique else None
-    return _Append(ledger, items, key, receipt or ledger.random_hex(16), unclear_tasks).run()
+    try:
+        return _Append(ledger, items, key, receipt or ledger.random_hex(16), unclear_tasks).run()
+    except StoreError as error:
+        if not unclear_tasks:
+            raise
+        task_ids = list(dict.fromkeys(task.id for task in unclear_tasks))
+        raise unclear_submit_error(task_ids, error) from error
 
 
 @define(eq=False)
@@ -104,11 +110,16 @@ class _Append:
             new = self._with_item(new, item, facts)
         added = list(new.tasks[len(last.batch.tasks) :])
         self._tried_batch_ids.add(new.id)
+        begun = min(facts.begun, last.begun)
         try:
             result = self._ledger.commit(last, new, facts)
-        except StoreUnclear as error:
+        except StoreUnclear:
             self._unclear_tasks.extend(added)
-            raise unclear_submit_error([task.id for task in added], error) from error
+            raise
+        finally:
+            # An overdue commit counts as lost, although a delayed request may have taken effect.
+            if self._ledger.store.clock.monotonic() - begun > COMMIT_TIME_LIMIT:
+                self._unclear_tasks.extend(added)
         if isinstance(result, Loaded):
             return added
         # After a slow response, a busy batch may have forgotten the id of a write that took effect.
