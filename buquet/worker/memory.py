@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
-import mmap
+import re
 
 from buquet.clock import Clock
 from buquet.errors import ConfigurationError
@@ -16,7 +16,7 @@ MIN_SECONDS_BETWEEN_READS = 0.01
 
 MEGABYTE = 10**6
 
-STATM_PATH = "/proc/self/statm"
+STATUS_PATH = "/proc/self/status"
 
 
 def resident_bytes() -> int:
@@ -29,14 +29,13 @@ def resident_bytes() -> int:
         ImportError: if that takes psutil, which isn't installed.
     """
     try:
-        with open(STATM_PATH, "rb", buffering=0) as file:  # noqa: PTH123 -- for speed
-            _, resident, of_files, *_ = file.read().split()
-            return (int(resident) - int(of_files)) * mmap.PAGESIZE
-    except OSError:
+        with open(STATUS_PATH, "rb", buffering=0) as file:  # noqa: PTH123 -- for speed
+            sizes = dict(re.findall(rb"(VmRSS|RssFile):\s*(\d+) kB", file.read()))
+            return (int(sizes[b"VmRSS"]) - int(sizes.get(b"RssFile", 0))) * 1024
+    except (OSError, KeyError):
         import psutil  # type: ignore[import-untyped]  # noqa: PLC0415 -- Linux doesn't need it
 
-        memory = psutil.Process().memory_info()
-        return int(memory.rss - getattr(memory, "shared", 0))
+        return int(psutil.Process().memory_info().rss)
 
 
 class MemoryLimit:

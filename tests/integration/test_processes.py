@@ -176,7 +176,7 @@ def test_leaking_processes_are_replaced_and_each_task_runs_once(environment, que
 
 
 MAPPING_APP = """
-import mmap, os, time
+import mmap, os, tempfile, time
 from buquet import Worker, connect
 
 worker = Worker(connect(), threads=1)
@@ -187,14 +187,22 @@ def leak(_):
     time.sleep(0.05)
     return os.getpid()
 
+def leak_shared_memory(_):
+    kept.append(mmap.mmap(-1, 40_000_000))
+    kept[-1].write(bytes(40_000_000))
+    time.sleep(0.05)
+    return os.getpid()
+
 def read_mapped_file(_):
-    with open("large", "rb") as file:
+    with tempfile.TemporaryFile(dir="/var/tmp") as file:  # /tmp may be in memory
+        file.truncate(40_000_000)
         kept.append(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))
     kept[-1].find(b"missing")
     time.sleep(0.05)
     return os.getpid()
 
 worker.task("isolated-leak", isolate=True)(leak)
+worker.task("isolated-shared-leak", isolate=True)(leak_shared_memory)
 worker.task("isolated-map", isolate=True)(read_mapped_file)
 worker.task("map")(read_mapped_file)
 """
@@ -203,7 +211,6 @@ worker.task("map")(read_mapped_file)
 def run_with_max_memory(environment, queue, folder, task_type):
     """Run twelve tasks, check that each ran once, and return the log and their process ids."""
     (folder / "mapping.py").write_text(MAPPING_APP)
-    (folder / "large").write_bytes(bytes(40_000_000))
     tasks = [queue.submit(task_type) for _ in range(12)]
     arguments = ("mapping:worker", "--max-memory=200MB", "--burst")
     environment |= {"PYTHONPATH": str(REPO)}
@@ -216,8 +223,9 @@ def run_with_max_memory(environment, queue, folder, task_type):
     return log, Counter(task.output for task in ended)
 
 
-def test_leaking_isolated_child_is_replaced_between_tasks(environment, queue, tmp_path):
-    log, tasks_by_pid = run_with_max_memory(environment, queue, tmp_path, "isolated-leak")
+@pytest.mark.parametrize("task_type", ["isolated-leak", "isolated-shared-leak"])
+def test_leaking_isolated_child_is_replaced_between_tasks(environment, queue, tmp_path, task_type):
+    log, tasks_by_pid = run_with_max_memory(environment, queue, tmp_path, task_type)
 
     sizes = re.findall(r"child process has reached max_memory \(using (\d+) MB", log)
     assert len(tasks_by_pid) - len(sizes) in (0, 1)
