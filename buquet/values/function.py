@@ -119,7 +119,7 @@ class Annotations:
                     hint = hints.field_hints(schema).get(name, Any)
             try:
                 document[name] = round_trip.encode_argument(
-                    value, hint, place, losses, is_schema=is_schema
+                    value, hint, place, losses, is_strict=is_schema
                 )
                 flags[name] = round_trip.pydantic_scalars_flag(value, document[name], hint)
             except InvalidPayload as error:

@@ -377,3 +377,23 @@ def test_error_names_a_time_zone_that_the_worker_lacks(tasks):
     task = tasks.queue.submit("echo", {"value": "2030-01-31T09:00:00+05:30[Asia/Atlantis]"})
 
     assert "time zone 'Asia/Atlantis'" in finished(tasks, task).last_error
+
+
+@pytest.mark.parametrize("wrap", [lambda each: each, lambda each: [each]], ids=["bare", "list"])
+def test_values_that_arrive_as_different_members_of_a_union_have_different_keys(tasks, wrap):
+    @tasks.task(unique=True)
+    def pay(amount: str | Decimal | list[str | Decimal]): ...
+
+    assert len({pay.submit(wrap(each)).id for each in (5, "5", Decimal(5))}) == 3
+
+
+def test_a_result_of_a_subclass_causes_no_warning(tasks, recwarn):
+    class Money(Decimal):
+        pass
+
+    @tasks.task
+    def total() -> Decimal:
+        return Money(5)
+
+    assert finished(tasks, total.submit()).output == "5"
+    assert not recwarn.list
