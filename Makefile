@@ -113,6 +113,7 @@ simulate: $(READY) ## Run SEEDS=2000 simulated fleets; no promise may break
 	$(BIN)/python -m tests.simulation --seeds $(SEEDS) --keep tests/simulation/kept --tenants
 	$(BIN)/python -m tests.simulation --seeds $(SEEDS) --keep tests/simulation/kept --recovery
 	$(BIN)/python -m tests.simulation --seeds $(SEEDS) --keep tests/simulation/kept --groups
+	$(BIN)/python -m tests.simulation --seeds $(SEEDS) --keep tests/simulation/kept --ordered
 
 .PHONY: seeds
 seeds: $(READY) ## Renew the seeds that find the planted faults

@@ -91,6 +91,7 @@ def _parser() -> argparse.ArgumentParser:
         ("tenants", "plans whose workers take turns among tenants"),
         ("recovery", "plans with overdue backlogs, and workers that die and are replaced"),
         ("groups", "plans on a store like PostgreSQL, whose groups and notifications go wrong"),
+        ("ordered", "plans whose tasks have order keys"),
     ):
         parser.add_argument(
             f"--{family}", action="store_const", dest="family", const=family, help=text

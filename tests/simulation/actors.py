@@ -123,10 +123,10 @@ class Part:
     def _act(self) -> None:
         for number, act in enumerate(self.plan.acts):
             sleep_until(act.at)
-            if act.what == "submit":
-                self._submit(act, number)
-            elif act.what == "submit_many":
-                self._submit_many(act, number)
+            if act.order:
+                self._submit_ordered(act, number)
+            elif act.what in ("submit", "submit_many"):
+                (self._submit if act.what == "submit" else self._submit_many)(act, number)
             elif act.what in ("save", "enable", "disable", "plan"):
                 self._schedule(act)
             elif act.what in ("pause", "resume"):
@@ -206,6 +206,30 @@ class Part:
         else:
             if not act.key and [task.input for task in tasks] != inputs:
                 report("G8: tasks came back in another order than they were given")
+            self._note_tasks(tasks)
+
+    def _submit_ordered(self, act: Act, number: int) -> None:
+        calls = _ordered_calls(act, self._inputs(evolve(act, key=None), number))
+        tokens = {input["token"] for _, input, _ in calls}
+        try:
+            if act.what == "submit":
+                task_type, input, options = calls[0]
+                tasks = [self.queue.submit(task_type, input, **options)]
+            else:
+                tasks = self.queue.submit_many(calls, batch_size=3)
+        except SubmitUnclear:
+            pass
+        except SubmitManyError as error:
+            self._note_tasks(error.stored)
+            if not error.unclear:
+                self._note_refusal(tokens - {task.input["token"] for task in error.stored})
+        except (StoreError, UniqueConflict):
+            self._note_refusal(tokens)
+        else:
+            for task, (_, input, _) in zip(tasks, calls, strict=False):
+                name = "once" if "once" in input else "token"
+                if task.input.get(name) != input[name]:
+                    report(f"G8: the submit of {input['token']} has returned another task")
             self._note_tasks(tasks)
 
     @contextmanager
@@ -463,6 +487,27 @@ class Part:
 
 def _own_ttl(act: Act, number: int) -> dict[str, float]:
     return {} if act.ttl is None else {"ttl_seconds": act.ttl + number * act.ttl_step}
+
+
+def _ordered_calls(act: Act, inputs: list[dict[str, Any]]) -> list[tuple[str, Any, Any]]:
+    """Return the calls of an ordered submit. Each input tells the witness what was asked for."""
+    calls = []
+    last_tokens: dict[str, str] = {}
+    for number, given in enumerate(inputs):
+        order_key = act.order[number % len(act.order)]
+        input = given | {"order": order_key, "after": last_tokens.get(order_key)}
+        options = _options(evolve(act, key=None)) | _own_ttl(act, number) | {"order_key": order_key}
+        task_type = "mail" if act.mixes and number % 4 == 1 else act.task_type
+        if act.mixes and number % 4 == 2:
+            options["priority"] = act.priority + 1
+        if act.key and number == 0:
+            input["once"] = f"{order_key}/{act.key}"
+            options |= {"idempotency_key": input["once"], "idempotency_scope": "all"}
+            options["on_conflict"] = "return"
+        else:
+            last_tokens[order_key] = input["token"]
+        calls.append((task_type, input, options))
+    return calls
 
 
 def _options(act: Act) -> Any:

@@ -49,6 +49,8 @@ CONSTANTS = {
     "cancel notes": ["core.records.MAX_CANCEL_NOTES"],
     "late at once": ["worker.scheduler.finding.deadlines.MAX_LATE_BATCHES"],
     "ordinary weight": ["core.overdue.MAX_ORDINARY_WEIGHT"],
+    "ordered batch": ["core.sequences.MAX_TASKS_PER_BATCH"],
+    "park after": ["core.index.PARK_AFTER_RUNNING_FOR"],
     "group size": ["store.groups.MAX_GROUP_CHANGES"],
 }
 """Where each is defined or imported. Plans use only the names, so they survive a move."""
@@ -75,6 +77,7 @@ def shrunk(plan: Plan) -> Iterator[None]:
         "recheck": timedelta(seconds=plan.recheck),
         "large payload": plan.large,
         **({} if plan.has_slow_journal else {"delete delay": 1, "long delete delay": 0}),
+        **({"park after": timedelta(seconds=plan.parks_after)} if plan.parks_after else {}),
         **plan.constants,
     }
     with ExitStack() as stack:

@@ -10,6 +10,7 @@ from buquet.testing import Crash, FakeClock
 from tests.simulation import stop_rules
 from tests.simulation.constants import shrunk
 from tests.simulation.engine import sleep_until
+from tests.simulation.order_rules import position
 from tests.simulation.plan import Actor
 from tests.simulation.run import FAMILIES, _World, mock, simulated
 from tests.simulation.witness import Violation
@@ -159,8 +160,24 @@ def _lose_the_source(snapshot, plan):
         raise Violation(f"copy: a new queue has displaced {min(deleted)}")
 
 
+def _check_order(snapshot, source):
+    """See that a copy has no gap before an ordered task, and that only a key's first can start."""
+    copied = {task.id: task for batch in snapshot.batches() for task in batch.tasks}
+    for task in copied.values():
+        if not task.order_key or task.status.is_final:
+            continue
+        for other in source.tasks():
+            if other.order_key != task.order_key or position(other.id) >= position(task.id):
+                continue
+            if other.id not in copied:
+                raise Violation(f"copy: {task.id} lacks the earlier task {other.id}")
+            if not (task.is_waiting or copied[other.id].status.is_final):
+                raise Violation(f"copy: {task.id} can overtake {other.id}")
+
+
 def _finish(snapshot, source):
     """Let a worker end all tasks of a copy, without a full sweep."""
+    _check_order(snapshot, source)
     queue = snapshot.queue()
     for task in queue.list("pending"):
         needed = set(task.depends_on) - source.deleted.keys()

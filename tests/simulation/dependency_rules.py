@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from datetime import datetime, timedelta
 
 from attrs import define, field
@@ -171,7 +171,7 @@ class DependencyRules(Rules):
         has_died = any(decided < each.lease_expires_at <= now for each in records)
         if has_died or unfinished <= blocked.MAX_BLOCKED_TO_REREAD_ALL:
             return False
-        ends = (each for each in task.depends_on if self._outcomes[each][-1][1] == "completed")
+        ends = (each for each in self._needs(task) if self._outcomes[each][-1][1] == "completed")
         batches = {each: server.batches.get(each) for each in map(keys.batch_id_of_task, ends)}
         live = [each for each in records if not each.is_lapsed_at(now)]
 
@@ -192,9 +192,12 @@ class DependencyRules(Rules):
         dead = {each.name for each in self._server.droppers[key] if each.is_dead}
         return key in self._server.undeleted or bool(dead - self._server.records.keys())
 
+    def _needs(self, task: Task) -> Sequence[str]:
+        return task.depends_on
+
     def _decided_at(self, task: Task) -> datetime | None:
         """Return since when a task has had no reason to wait; None if it has one."""
-        since, needs = self._waiting[task.id], task.depends_on
+        since, needs = self._waiting[task.id], self._needs(task)
         states = [self._outcomes[each][-1] for each in needs]
         times = [max(at for at, _ in states)] if all(outcome for _, outcome in states) else []
         # A large join that misses a failure finds it when the dependencies before it have ended.
@@ -209,4 +212,4 @@ class DependencyRules(Rules):
 
 
 def _is_strict(task: Task) -> bool:
-    return task.on_dependency_failure != "run"
+    return task.has_dependencies and task.on_dependency_failure != "run"

@@ -319,6 +319,8 @@ class LocalStore(SimStore):
     def commit(self, change: Change) -> str | Conflict:
         def act() -> str | Conflict:
             self.server.caller, self.server.is_late = self.process.name, False
+            if self._is_late(change.begun):
+                return Conflict()
             stored = self.server.get(change.key)
             if change.is_conditional and (stored and stored.etag) != change.if_match:
                 return Conflict()

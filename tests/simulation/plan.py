@@ -103,6 +103,11 @@ class Act:
     """Their `forget_input`."""
     duration: float | None = None
     """Of a pause."""
+    order: str = ""
+    """The order keys, a letter each, which the tasks take in turn. With these, `key` is the first
+    task's idempotency key."""
+    mixes: bool = False
+    """Whether the ordered tasks of a `submit_many` differ in their types and priorities."""
 
 
 @frozen
@@ -193,6 +198,8 @@ class Plan:
     rate: str | None = None
     recheck: float = 180.0
     """Seconds between two checks of a waiting task."""
+    parks_after: float | None = None
+    """For how many seconds tasks run before their entry is parked, if not as usual."""
     constants: dict[str, int] = field(factory=dict)
     """Other values for constants of buquet, so that a few tasks reach the paths of many."""
     store: str = ""

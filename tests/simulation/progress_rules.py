@@ -257,6 +257,9 @@ class ProgressRules(Rules):
     def _moves_before(self, task: Task, soon: float) -> bool:
         if _seconds(task.expires_at) < soon:
             return True
+        if task.is_waiting and "order" in task.input:
+            others = (each for each in self._pending.values() if not each.is_waiting)
+            return all(each.input.get("order") != task.input["order"] for each in others)
         if task.is_waiting:
             return self._pending.keys().isdisjoint(task.depends_on)
         starts = (

@@ -31,6 +31,7 @@ from tests.simulation import (
     forgetting,
     group_plans,
     journaling,
+    ordered_plans,
     progress_plans,
     prompt_plans,
     recovery,
@@ -61,6 +62,7 @@ from tests.simulation.limit_rules import LimitRules
 from tests.simulation.lock_files import SimLockFile
 from tests.simulation.network import LocalStore, SimStore
 from tests.simulation.notifications import Channel
+from tests.simulation.order_rules import OrderRules
 from tests.simulation.outage_rules import OutageRules
 from tests.simulation.pause_rules import PauseRules
 from tests.simulation.plan import A_DAY, CLOSER, Actor, Plan, make
@@ -78,6 +80,7 @@ FAMILIES = {
     "tenants": tenants.make,
     "recovery": recovery.make,
     "groups": group_plans.make,
+    "ordered": ordered_plans.make,
 }
 
 THREADED = (
@@ -232,6 +235,7 @@ class _World:
             self.pauses,
             self.limits,
             self.dependencies,
+            OrderRules(self.server, self.plan),
             OutageRules(self.server, self.plan),
             resuming.ResumeRules(self.server, self.plan),
             recovery.RecoveryRules(self.server, self.plan),
@@ -307,6 +311,7 @@ class _World:
             self.progress.tick([part.plan for part in workers if self._may_work(part)])
             if self.engine.time > SETTLES_WITHIN:
                 raise Violation(f"G2: the fleet never comes to rest: {self._unfinished()}")
+        self._count_kills()
 
     def play(self) -> None:
         self._start()
@@ -315,8 +320,14 @@ class _World:
         else:
             self._go(self.plan.calm_at)
         self._calm_down()
+        self._count_kills()
         self.engine.end()
         self._close()
+
+    def _count_kills(self) -> None:
+        for part in self.parts:
+            if part.process.is_dead:
+                self.server.counts[f"killed {part.plan.kind}s"] += 1
 
     def _part(self, actor: Actor) -> Part:
         process = Process(self.engine, actor.name, actor.offset, actor.drift)
@@ -507,7 +518,10 @@ class _World:
     def _check_leftovers(self, closer: Part) -> None:
         """See that nothing stays of tasks that were pruned."""
         sleep_until(self.engine.time + 2 * A_DAY)
-        closer.queue.prune(older_than=timedelta(days=1))
+        # The marks of an ordered task's idempotency key stay for as long as that task's batch.
+        has_marks = any(act.order and act.key for each in self.plan.actors for act in each.acts)
+        for _ in range(1 + has_marks):
+            closer.queue.prune(older_than=timedelta(days=1))
         closer.store.flush()
         for prefix in (keys.BATCHES, keys.READY, keys.ENDED, keys.PAYLOADS, keys.LIMITS):
             if left := self.server.keys_under(prefix):

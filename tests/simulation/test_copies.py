@@ -9,7 +9,7 @@ from tests.simulation.witness import Violation
 
 pytestmark = pytest.mark.long
 
-FAMILIES = ("seed", "features")
+FAMILIES = ("seed", "features", "ordered")
 
 
 @pytest.mark.parametrize("family", FAMILIES)
@@ -89,6 +89,7 @@ def any_later_task_displaces(patch):
         (past_runs_stay, "seed", "would repeat"),
         (any_later_task_displaces, "seed", "has displaced"),
         (dependents_first, "features", "lacks a dependency"),
+        (dependents_first, "ordered", "lacks the earlier task"),
     ],
 )
 def test_a_planted_fault_is_found(plant, family, message, monkeypatch):

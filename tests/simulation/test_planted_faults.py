@@ -28,6 +28,7 @@ QUICK = {
     "tasks with a near deadline are given up",
     "no ring after a submit",
     "a new input keeps the progress",
+    "a new batch is not behind the earlier ones",
 }
 """The faults that `make test` plants: of each family, and of each kind of target."""
 

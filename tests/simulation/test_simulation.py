@@ -112,6 +112,18 @@ def test_faulty_groups_and_notifications_lose_and_repeat_no_task(seeds: range) -
     assert seen.keys() >= {f"{how} notifications" for how in ("lost", "doubled", "damaged")}
 
 
+@pytest.mark.parametrize("seeds", quarter_in_ci(range(400)), ids=str)
+def test_tasks_with_an_order_key_are_stored_once_and_run_in_order(seeds: range) -> None:
+    seen: Counter[str] = Counter()
+    for seed in seeds:
+        outcome = run_seed(seed, "ordered")
+        assert outcome.violation is None, f"python -m tests.simulation --ordered --first {seed}"
+        seen += outcome.counts
+
+    assert seen.keys() >= {"killed workers", "idempotency keys", "expiries behind a blocker"}
+    assert seen.keys() >= {f"turns after {end} tasks" for end in ("failed", "expired", "cancelled")}
+
+
 @pytest.mark.parametrize("seeds", [range(6), *quarter_in_ci(range(6, 120))], ids=str)
 def test_tasks_start_when_they_can_and_by_priority(seeds: range) -> None:
     seen: Counter[str] = Counter()

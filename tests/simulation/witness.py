@@ -444,7 +444,8 @@ class Witness(MemoryStore):
         has_key = any(map(_key_of, new.tasks))
         may_go = has_key and len(ids) >= self.kept and all(task.status.is_final for task in gone)
         is_larger = old is not None and len(ids) > len(old.tasks)
-        if (gone and not may_go) or (is_larger and not has_key):
+        may_grow = has_key or all("order" in task.input for task in new.tasks)
+        if (gone and not may_go) or (is_larger and not may_grow):
             raise Violation(f"G2: the tasks of batch {new.id} are others than before")
         self._check_displaced_failures(gone, new)
         self._see_deleted(gone, "displaced")

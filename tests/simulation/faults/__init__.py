@@ -5,6 +5,7 @@ from tests.simulation.faults import (
     forgetting,
     groups,
     journaling,
+    ordered,
     progress,
     prompt,
     protocol,
@@ -24,6 +25,7 @@ MODULES = (
     tenants,
     recovery,
     groups,
+    ordered,
 )
 CATALOGS = [module.catalog for module in MODULES]
 FAULTS = {fault.name: fault for each in CATALOGS for fault in each.faults}
