@@ -280,7 +280,7 @@ class Part:
             "replay": lambda: self.queue.replay(task_id, ttl_seconds=act.ttl),
             "revive": lambda: self._revive(task_id),
             "cancel_many": lambda: self.queue.cancel_many(known[first : first + 6]),
-            "resubmit": lambda: self._note_tasks([self.queue.resubmit(task_id)]),
+            "resubmit": lambda: self._resubmit(task_id),
         }
         try:
             changes.get(act.what, lambda: getattr(self.queue, act.what)(task_id))()
@@ -297,6 +297,12 @@ class Part:
                 report(f"G2: {task_id} was stored, and is not found")
         except (StoreUnavailable, SubmitUnclear):
             pass
+
+    def _resubmit(self, task_id: str) -> None:
+        # The witness must not take a copy for a task that was stored twice.
+        is_ordered = "order" in self.server.task(task_id).input
+        options = {"headers": {"copy_of": task_id}} if is_ordered else {}
+        self._note_tasks([self.queue.resubmit(task_id, **options)])
 
     def _revive(self, task_id: str) -> None:
         done = self.queue.replay_many([task_id], dependents=True)

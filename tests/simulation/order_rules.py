@@ -62,7 +62,7 @@ class OrderRules(DependencyRules):
         earlier = [each for each in ids if each not in server.deleted]
         if earlier and position(earlier[-1]) > position(task.id):
             raise Violation(f"position: {task.id} was stored in front of {earlier[-1]}")
-        if task.input["token"].startswith(f"{task.history[0].by}/"):  # or it is a resubmitted copy
+        if "copy_of" not in task.headers:
             self._check_submit(task)
         server.counts["keys that were pruned and used again"] += bool(ids and not earlier)
         ids.append(task.id)
