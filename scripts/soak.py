@@ -1,6 +1,7 @@
 """Kill, stop and hold workers at random while tasks are submitted, and see that none is lost.
 
 Every task whose submit was acknowledged must end, and end once: its history has one final change.
+Tasks with the same order key must run one at a time, in the order of their submits.
 
     python scripts/soak.py --seconds 60 --store seaweedfs
     python scripts/soak.py --store postgres --restricted-role --with-last-release
@@ -39,6 +40,7 @@ from buquet import (  # noqa: E402 -- of this very tree, and not another that is
 )
 from buquet.process.exits import FAILED  # noqa: E402
 from scripts.postgres_stats import count_deadlocks  # noqa: E402
+from scripts.soak_order import OrderedSubmit, RunLog, find_disorder  # noqa: E402
 from tests.released import RELEASES  # noqa: E402
 from tests.released.code import unpack  # noqa: E402
 from tests.support.postgres import Postgres, postgres_programs, postgres_server  # noqa: E402
@@ -46,6 +48,7 @@ from tests.support.s3_servers import ACCESS_KEY, REGION, SECRET_KEY, missing, ru
 
 ENDINGS = [*16 * ["complete"], "retry", "reschedule", "fail"]
 SECONDS = [0.0, 0.0, 0.01, 0.05, 0.1, 0.5]
+ORDER_KEYS = ["a", "b", "c", "d"]
 SIGNALS = {"kills": signal.SIGKILL, "stops": signal.SIGTERM, "holds": signal.SIGSTOP}
 FORCED_EXIT_MESSAGE = "The process did not exit on its own."
 
@@ -77,16 +80,29 @@ class Producer:
     chance: random.Random
     acknowledged: list[str] = field(factory=list)
     unclear: list[str] = field(factory=list)
+    ordered: list[OrderedSubmit] = field(factory=list)
 
     def run(self, stop: threading.Event) -> None:
-        """Submit until told to stop: single tasks and batches, some with a deadline."""
+        """Submit until told to stop: single tasks and batches, some with a deadline or a key."""
         while not stop.wait(self.chance.uniform(0, 0.4)):
             self._submit(self.chance.choice([1, 1, 3, 25]))
+            if self.chance.random() < 1 / 3:
+                self._submit_ordered(self.chance.choice([1, 1, 1, 5]))
 
-    def _submit(self, count: int) -> None:
+    def _submit_ordered(self, count: int) -> None:
+        now = self.queue.store.clock.monotonic
+        known, began_at = len(self.acknowledged), now()
+        # Another priority starts a new batch, so many turns pass from one batch to the next.
+        self._submit(count, self.chance.choice(ORDER_KEYS), self.chance.choice([0, 0, 0, 1]))
+        self.ordered.append(OrderedSubmit(self.acknowledged[known:], began_at, now()))
+
+    def _submit(self, count: int, order_key: str | None = None, priority: int = 0) -> None:
+        inputs = [self._input(number) | {"is_ordered": bool(order_key)} for number in range(count)]
         try:
             tasks = self.queue.submit_many(
-                [("work", self._input(number)) for number in range(count)],
+                [("work", input) for input in inputs],
+                order_key=order_key,
+                priority=priority,
                 ttl_seconds=self.chance.choice([None, None, None, self.chance.uniform(0, 4)]),
                 max_retries=50,
                 retry_policy=RetryPolicy(initial_seconds=0.1, factor=1.2, max_seconds=2),
@@ -222,15 +238,22 @@ class Report:
     forced_exits: int
     deadlocks: int | None = None
     """None if the store doesn't count them."""
+    ordered: int = 0
+    """How many tasks with an order key have started."""
+    disorder: tuple[str, ...] = ()
 
     @property
     def is_good(self) -> bool:
-        """Whether nothing was lost, ended twice or deadlocked, and all workers left in order."""
+        """Whether nothing was lost, doubled, overtaken or deadlocked, and all workers left well."""
         # One that has only just been started is not ready to take the signal yet.
         in_order = {0, -signal.SIGTERM, -signal.SIGKILL}
         unforced_exit_codes = self.exit_codes - Counter({FAILED: self.forced_exits})
         return not (
-            self.lost or self.twice or self.deadlocks or unforced_exit_codes.keys() - in_order
+            self.lost
+            or self.twice
+            or self.disorder
+            or self.deadlocks
+            or unforced_exit_codes.keys() - in_order
         )
 
     def rows(self) -> Iterator[tuple[str, str]]:
@@ -243,6 +266,8 @@ class Report:
         yield "reruns", f"{self.reruns:,}"
         yield "ended twice", " ".join([str(len(self.twice)), *self.twice[:5]])
         yield "lost", " ".join([str(len(self.lost)), *self.lost[:5]])
+        yield "ordered", f"{self.ordered:,}"
+        yield "out of order", "; ".join([str(len(self.disorder)), *self.disorder[:5]])
         for code, number in sorted(self.exit_codes.items()):
             yield f"exit code {code}", f"{number:,}"
         yield "forced exits", f"{self.forced_exits:,}"
@@ -252,18 +277,23 @@ class Report:
 
 def soak(settings: Settings, environment: dict[str, str], log: Path) -> Report:
     """Run it all on a store that is empty."""
-    herd = Herd(settings, environment, log, random.Random(settings.seed))
-    herd.fill()
-    try:
-        with connect(environment["BUQUET_URL"]) as queue:
-            producers = disturb(settings, herd, queue)
-            acknowledged = [task_id for each in producers for task_id in each.acknowledged]
-            unclear = [task_id for each in producers for task_id in each.unclear]
-            wanted = acknowledged + [each for each in unclear if find(queue, each)]
-            await_end(queue, wanted, settings.patience)
-            return report(queue, wanted, herd)
-    finally:
-        herd.kill()
+    with tempfile.NamedTemporaryFile(prefix="buquet-soak-runs-") as run_log:
+        environment = environment | {"SOAK_RUN_LOG": run_log.name}
+        herd = Herd(settings, environment, log, random.Random(settings.seed))
+        herd.fill()
+        try:
+            with connect(environment["BUQUET_URL"]) as queue:
+                producers = disturb(settings, herd, queue)
+                acknowledged = [task_id for each in producers for task_id in each.acknowledged]
+                unclear = [task_id for each in producers for task_id in each.unclear]
+                # Another task may have taken the position that an unclear submit had asked for.
+                stored = [each for each in unclear if find(queue, each)]
+                wanted = list(dict.fromkeys(acknowledged + stored))
+                await_end(queue, wanted, settings.patience)
+                found = report(queue, wanted, herd)
+                return with_order(found, queue, producers, RunLog.read(Path(run_log.name)))
+        finally:
+            herd.kill()
 
 
 def disturb(settings: Settings, herd: Herd, queue: Queue) -> list[Producer]:
@@ -314,6 +344,15 @@ def report(queue: Queue, task_ids: Sequence[str], herd: Herd) -> Report:
         exit_codes=herd.exit_codes,
         forced_exits=herd.count_forced_exits(),
     )
+
+
+def with_order(found: Report, queue: Queue, producers: Sequence[Producer], log: RunLog) -> Report:
+    """Add to a report how the tasks with an order key have run."""
+    submits = [submit for each in producers for submit in each.ordered]
+    ids = {task_id for submit in submits for task_id in submit.task_ids} | log.first_starts.keys()
+    tasks = filter(None, (find(queue, task_id) for task_id in sorted(ids)))
+    disorder = tuple(find_disorder(tasks, submits, log))
+    return evolve(found, ordered=len(log.first_starts), disorder=disorder)
 
 
 def find(queue: Queue, task_id: str) -> Task | None:

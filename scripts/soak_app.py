@@ -2,13 +2,26 @@
 
 from __future__ import annotations
 
+import json
+import os
 import random
 from datetime import timedelta
+from pathlib import Path
 from typing import Any
 
-from buquet import PermanentError, RescheduleError, RetryableError, TaskContext, Worker, connect
+from attrs import fields_dict
 
-queue = connect()
+from buquet import (
+    PermanentError,
+    RescheduleError,
+    RetryableError,
+    Task,
+    TaskContext,
+    Worker,
+    connect,
+)
+
+queue = connect(by=f"soak-{os.getpid()}")
 worker = Worker(
     queue,
     threads=4,
@@ -18,8 +31,30 @@ worker = Worker(
 )
 
 
+def log(*fields: object) -> None:
+    """Append a line for scripts/soak_order.py. That is a single write, so no kill can tear it."""
+    with Path(os.environ["SOAK_RUN_LOG"]).open("ab", buffering=0) as file:
+        file.write(json.dumps(fields).encode() + b"\n")
+
+
+if "order_key" not in fields_dict(Task):
+    log("old worker", worker.settings.id, queue.ledger.by)
+
+
 @worker.task("work")
 def work(input: dict[str, Any], context: TaskContext) -> int:
+    """Run a task, and log the start and the end of an ordered one."""
+    if not input.get("is_ordered"):
+        return follow(input, context)
+    run = context.task.id, context.task.version
+    log("start", *run)
+    try:
+        return follow(input, context)
+    finally:
+        log("end", *run)
+
+
+def follow(input: dict[str, Any], context: TaskContext) -> int:
     """Take a while, and then do as the input says."""
     queue.store.clock.sleep(input["seconds"])
     match input["ending"]:
