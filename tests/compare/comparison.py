@@ -16,6 +16,7 @@ SLACK = {
     "cost": 0.001,
     "innocent failures": 0,
     "duplicate tasks": 0,
+    "events out of order": 0,
     "catch-up time": 10,
     "backlog time": 1,
     "chain time": 10,

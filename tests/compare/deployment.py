@@ -11,6 +11,7 @@ from tests.compare.backlogs import QuickBacklog
 from tests.compare.busy_chains import BusyChains
 from tests.compare.celery_calls import CeleryCalls
 from tests.compare.leaks import LeakingTasks
+from tests.compare.ordered_events import OrderedEvents
 from tests.compare.outcomes import NEVER, Outcomes
 from tests.compare.plans import (
     AIMED_INCIDENTS,
@@ -20,6 +21,7 @@ from tests.compare.plans import (
     DATABASES,
     LASTING_SLOWDOWN,
     LEAK,
+    ORDERED_KILLS,
     POWER_CUT,
     TIGHT_BACKLOG,
 )
@@ -60,7 +62,7 @@ NOISY_FIGURES = {"kills during a backlog": "skipped hooks", "kills during hooks"
 """These figures are left out of these incidents. They are near zero unless a kill happens to hit
 a short moment, and then they jump by a whole group."""
 
-OTHER_AIMED_INCIDENTS = (POWER_CUT, LEAK, TIGHT_BACKLOG, CHAIN_KILLS, CELERY_KILLS)
+OTHER_AIMED_INCIDENTS = (POWER_CUT, LEAK, TIGHT_BACKLOG, CHAIN_KILLS, CELERY_KILLS, ORDERED_KILLS)
 
 STORES_WITH_CAPACITY = {"queueing": Queueing, "throttling": Throttling}
 FEATURES = {"none": {}, "limit": {"limit": Limit("api", concurrency=6)}, "fair": {"fair": True}}
@@ -90,6 +92,7 @@ class Deployment:
         self._chains = ChainsInPowerCut(fleet, plan, self._outcomes, cut_power=self._cut_power)
         self._busy_chains = BusyChains(fleet, plan, self._outcomes, kill=self._kill)
         self._celery_calls = CeleryCalls(fleet, plan, self._outcomes, kill=self._kill)
+        self._ordered_events = OrderedEvents(fleet, plan, self._outcomes, kill=self._kill)
         self._leaks = LeakingTasks(fleet, plan, self._outcomes)
         fleet.handler = self._outcomes.handle
         Worker(fleet.queue).task("urgent", **FEATURES[plan.feature])(fleet.handler)
@@ -140,6 +143,7 @@ class Deployment:
             **self._chains.figures(),
             **self._busy_chains.figures(),
             **self._celery_calls.figures(),
+            **self._ordered_events.figures(),
             **self._leaks.figures(),
             "catch-up time": round(self._finish_catch_up()),
         }
@@ -234,6 +238,8 @@ class Deployment:
             self._busy_chains.register(worker, number)
         if CELERY_KILLS in self.plan.incidents:
             self._celery_calls.register(worker, number)
+        if ORDERED_KILLS in self.plan.incidents:
+            self._ordered_events.register(worker, number)
         worker.queue.on_expired(self._note_expiry)
         self._start_command(process, partial(self._run_worker, number, worker))
         self._workers[number] = process, worker
@@ -361,6 +367,8 @@ class Deployment:
             self._busy_chains.begin()
         elif incident == CELERY_KILLS:
             self._celery_calls.begin()
+        elif incident == ORDERED_KILLS:
+            self._ordered_events.begin()
         elif incident == LEAK:
             self._leaks.begin()
         else:

@@ -64,6 +64,9 @@ CELERY_KILLS = "kills during Celery calls"
 CELERY_SEED_INTERVAL = 12
 """Every twelfth seed also has this plan, so a default run has each kind of store and machine."""
 
+ORDERED_KILLS = "kills during ordered events"
+"""Every twelfth seed has this plan too, halfway between those with Celery calls."""
+
 DATABASES = ("postgres", "postgres-far")
 STORES = ("aws", "aws-slow", "sqlite", "queueing", "throttling", *DATABASES)
 
@@ -142,6 +145,8 @@ def draw_all(seeds, store=None):
             plans.append(_draw_extra(seed, store))
         if seed % CELERY_SEED_INTERVAL == 0:
             plans.append(_draw_celery_calls(seed, store))
+        if seed % CELERY_SEED_INTERVAL == CELERY_SEED_INTERVAL // 2:
+            plans.append(_draw_ordered_events(seed, store))
     return plans
 
 
@@ -217,6 +222,12 @@ def _draw_celery_calls(seed, store):
         extra_seconds=180,  # so that the run outlasts a wait for the three-minute check
         seed=seed,
     )
+
+
+def _draw_ordered_events(seed, store):
+    """Return kills during ordered events, on the same stores and machines as Celery calls."""
+    threads = random.Random(f"ordered {seed}").choice([(8,), (4, 4)])
+    return _draw_celery_calls(seed, store)._replace(incidents=(ORDERED_KILLS,), threads=threads)
 
 
 def _draw_power_cut(seed, store):

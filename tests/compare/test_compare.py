@@ -18,6 +18,7 @@ from tests.compare.plans import (
     DATABASES,
     INCIDENTS,
     LEAK,
+    ORDERED_KILLS,
     POWER_CUT,
     TIGHT_BACKLOG,
     Plan,
@@ -108,12 +109,12 @@ def test_every_default_run_has_each_incident_and_each_aimed_one_on_both_kinds_of
         on_database = {plan.incidents[0] for plan in plans if plan.store in DATABASES}
         elsewhere = {plan.incidents[0] for plan in plans if plan.store not in DATABASES}
 
-        others = {POWER_CUT, LEAK, TIGHT_BACKLOG, CHAIN_KILLS, CELERY_KILLS}
+        others = {POWER_CUT, LEAK, TIGHT_BACKLOG, CHAIN_KILLS, CELERY_KILLS, ORDERED_KILLS}
         assert on_database | elsewhere == {*INCIDENTS, *AIMED_INCIDENTS, *others}
         assert on_database & elsewhere >= set(AIMED_INCIDENTS)
 
 
-@pytest.mark.parametrize("incident", [CHAIN_KILLS, CELERY_KILLS])
+@pytest.mark.parametrize("incident", [CHAIN_KILLS, CELERY_KILLS, ORDERED_KILLS])
 def test_every_default_run_has_these_kills_on_each_kind_of_store_and_machine(incident):
     for first_seed in range(0, 10**7, 99_991):
         plans = [plan for plan in default_plans(first_seed) if incident in plan.incidents]
@@ -234,6 +235,38 @@ def test_celery_calls_show_a_planted_regression(runners, tmp_path, patch, names)
     figures = [("whole run", name) for name in new["whole run"]]
 
     findings = worse_figures(figures, lambda _: old, lambda _: broken)
+
+    assert [finding.partition(" (")[0] for finding in findings] == names
+    assert not worse_figures(figures, lambda _: old, lambda _: new)
+
+
+@pytest.mark.parametrize(
+    ("patch", "names"),
+    [
+        pytest.param(
+            "from buquet.ledger import blockers\nblockers.is_blocked = lambda *_: False\n",
+            ["events out of order"],
+            id="batches don't wait",
+        ),
+        pytest.param(
+            "from buquet.core import dependencies\n"
+            "dependencies._dependents_to_wake = lambda *_: {}\n",
+            ["chain time", "dependent wait"],
+            id="batches are not woken",
+            marks=pytest.mark.heavy,
+        ),
+    ],
+)
+def test_ordered_events_show_a_planted_regression(runners, tmp_path, patch, names):
+    plans = (plan for plan in default_plans(0) if ORDERED_KILLS in plan.incidents)
+    plan = next(plan for plan in plans if plan.shares_machine)
+    with runner_for(copy_package(tmp_path, patch)) as run_broken:
+        broken = run_broken(plan, 0)
+    old, new = (run(plan, 0) for run in runners)
+    figures = [("whole run", name) for name in new["whole run"]]
+
+    # A release whose kills stall chains would hide a lost wake-up.
+    findings = worse_figures(figures, lambda _: new, lambda _: broken)
 
     assert [finding.partition(" (")[0] for finding in findings] == names
     assert not worse_figures(figures, lambda _: old, lambda _: new)
