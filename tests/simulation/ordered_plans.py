@@ -133,6 +133,25 @@ def _busy_keys(plan: Plan, chance: Random) -> Plan:
     return evolve(_with_batch_size(plan, 32), actors=actors, fates=(fate,))
 
 
+def _suspensions(plan: Plan, chance: Random) -> Plan:
+    """Producers get no response, are suspended past a commit's time limit, and wake up offline."""
+    producers = [
+        _client(chance, f"producer-{n}", [_job(n, order=chance.choice("ab")), _job(n + 1)])
+        for n in range(6)
+    ]
+    fates = []
+    for producer in producers:
+        call = chance.randint(2, 6)
+        offline = range(call + 2, call + 2 + chance.randrange(4))
+        fates += [
+            Fate(producer.name, call, chance.choice(["cut", "late"]), 1.0),
+            Fate(producer.name, call + 1, chance.choice(["refused", "pause_after"]), 400.0),
+            *(Fate(producer.name, each, "refused", 0.1) for each in offline),
+        ]
+    worker = evolve(_workers(chance, 1)[0], begins=410.0)
+    return evolve(plan, actors=(*producers, worker), fates=tuple(fates), calm_at=430.0)
+
+
 def _deadlines(plan: Plan, chance: Random) -> Plan:
     """Tasks must expire on time, behind one that is delayed, is retried or runs for long."""
     firsts = [_job(1, delay=500.0), _job(1, 0.1, "far"), _job(1, 25.0), _job(1, 12.0, "retry")]
@@ -223,6 +242,8 @@ SCENES = (
     _prunes,
     _borrowed,
     _long_work,
+    _anything,
+    _suspensions,
     _anything,
 )
 """Their number has no factor in common with that of `STORES`."""
