@@ -1,5 +1,7 @@
 """Planted faults of order keys."""
 
+import math
+
 from attrs import evolve
 
 from buquet.core import sequences
@@ -74,6 +76,9 @@ def _(write, append, last):
     current = None if tasks else append._ledger.load(last.batch.id)
     is_open = isinstance(current, Loaded) and not sequences.closed_at(current.batch)
     return write(append, current) if is_open and append._key else tasks
+
+
+add("G1", "an overdue append counts as not stored", f"{APPEND}.COMMIT_TIME_LIMIT", math.inf)
 
 
 # --- taking turns
