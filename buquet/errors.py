@@ -288,12 +288,15 @@ class SubmitUnclear(BuquetError):
     """The ids that the tasks have if they were stored. Call `queue.get` later to find out whether
     they were."""
     cause: str
+    order_key: str | None = field(default=None, init=False)
+    """The tasks' order key, if any. Other tasks with that key may then have these ids."""
 
     def __str__(self) -> str:
         first, *others = self.task_ids
         more = f" (and {len(others)} more)" if others else ""
+        check = "exists with your input" if self.order_key else "exists"
         return (
-            f"Task {first!r}{more} may or may not be stored: {self.cause} Check whether it exists "
+            f"Task {first!r}{more} may or may not be stored: {self.cause} Check whether it {check} "
             "(queue.get, or buquet status) before you submit it again."
         )
 

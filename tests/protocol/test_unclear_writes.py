@@ -277,7 +277,7 @@ def test_an_ordered_submit_is_unclear_if_its_overdue_write_may_have_arrived_late
                 self.fail_before(len(self.calls) + 1, StoreUnavailable("No network."))
             return found
 
-    with pytest.raises(SubmitUnclear) as raised:
+    with pytest.raises(SubmitUnclear, match="whether it exists with your input") as raised:
         world.queue(Suspended(world.store), seed=2).submit("ok", order_key="key")
 
     assert [task.id for task in world.queue().list()] == list(raised.value.task_ids)

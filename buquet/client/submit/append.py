@@ -71,7 +71,9 @@ def store(ledger: Ledger, items: Sequence[Item], unclear_tasks: list[Task]) -> l
         if not unclear_tasks:
             raise
         task_ids = list(dict.fromkeys(task.id for task in unclear_tasks))
-        raise unclear_submit_error(task_ids, error) from error
+        unclear = unclear_submit_error(task_ids, error)
+        unclear.order_key = items[0].order_key
+        raise unclear from error
 
 
 @define(eq=False)
