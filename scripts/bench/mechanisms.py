@@ -195,7 +195,7 @@ MECHANISMS = (
     Mechanism(
         "prefetch",
         workloads.batches_of_short_tasks,
-        {"scheduler.limits.rules.Rules.prefetch_count": returns(0)},
+        {"scheduler.estimates.Estimates.prefetch_count": returns(0)},
     ),
     Mechanism(
         "read-ahead",

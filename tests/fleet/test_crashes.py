@@ -14,13 +14,11 @@ from buquet.core.transitions import change_tasks
 from buquet.testing import Crash
 from tests.fleet.fleet import new_fleet
 from tests.simulation.engine import current
-from tests.simulation.faults.planting import returns
+from tests.simulation.faults.planting import returns, with_altered
 from tests.support.marks import heavy
 from tests.support.planted_faults import caught
 
-SUSPECTS = "worker.scheduler.limits.suspects"
-WAITS = "worker.scheduler.choosing.crash_waits"
-HEAD_START = "worker.scheduler.choosing.head_start"
+CRASHES = "worker.scheduler.crashes"
 
 
 @pytest.fixture(params=["aws", heavy("sqlite")])
@@ -455,76 +453,76 @@ def test_burst_runs_recovered_tasks_before_a_backlog_without_deadlines(fleet, co
     [
         caught(
             "a suspect stops its worker",
-            f"{SUSPECTS}.HOLD_SECONDS",
+            f"{CRASHES}.HOLD_SECONDS",
             3600,
             test_long_suspect_holds_back_only_other_suspects_and_they_wait_quietly,
         ),
         caught(
             "suspects run together",
-            f"{SUSPECTS}.Suspects.seconds_to_wait",
+            f"{CRASHES}.Suspects.seconds_to_wait",
             returns(0),
             test_culprit_fails_and_all_bystanders_complete,
             seconds=40,
         ),
         caught(
             "one suspect follows another immediately",
-            f"{SUSPECTS}.Suspects.end",
-            lambda end, suspects, task, _now: end(suspects, task, 0),
+            f"{CRASHES}.Suspects.end",
+            with_altered("_load.monotonic", 0),
             test_a_row_of_suspects_leaves_time_for_other_tasks,
         ),
         caught(
             "other tasks get no head start",
-            f"{HEAD_START}.HEAD_START_SECONDS",
+            f"{CRASHES}.HEAD_START_SECONDS",
             0,
             test_bursts_run_other_tasks_between_crashes,
         ),
         caught(
             "a suspect waits for the head start of one short run after another",
-            f"{HEAD_START}.MAX_WAIT_ACROSS_RUNS_SECONDS",
+            f"{CRASHES}.MAX_WAIT_ACROSS_RUNS_SECONDS",
             3600,
             test_suspect_runs_although_each_worker_reaches_its_memory_limit_early,
         ),
         caught(
             "a burst gives no head start after one crash",
-            f"{WAITS}.CrashWaits.hold_recovered_tasks",
+            f"{CRASHES}.CrashWaits.hold_recovered_tasks",
             returns(None),
             test_bursts_run_other_tasks_between_crashes,
             threads=1,
         ),
         caught(
             "the head start ends before the tasks with deadlines have run",
-            f"{HEAD_START}.HeadStart.deadline_task_ran",
+            f"{CRASHES}.HeadStart.deadline_task_ran",
             returns(None),
             test_bursts_run_other_tasks_between_crashes,
             seconds=3,
         ),
         caught(
             "a suspect starts beside a task that has crashed once",
-            f"{WAITS}.HOLD_SECONDS",
+            f"{CRASHES}.ONE_CRASH_RECHECK_SECONDS",
             0,
             test_suspect_waits_for_a_task_that_has_crashed_once,
         ),
         caught(
             "a last attempt starts beside running tasks",
-            f"{WAITS}.LONG_TASK_SECONDS",
+            f"{CRASHES}.LONG_TASK_SECONDS",
             0,
             test_task_that_fits_in_memory_only_alone_completes,
         ),
         caught(
             "tasks without a deadline start beside a last attempt",
-            f"{SUSPECTS}.is_on_last_attempt",
-            returns(False),
+            f"{CRASHES}.Suspects.begin",
+            lambda begin, suspects, task: begin(suspects, evolve(task, max_retries=100)),
             test_task_that_fits_in_memory_only_alone_completes,
         ),
         caught(
             "tasks without a deadline wait for all of a last attempt",
-            f"{SUSPECTS}.LAST_ATTEMPT_MARGIN_SECONDS",
+            f"{CRASHES}.LAST_ATTEMPT_MARGIN_SECONDS",
             math.inf,
             test_wait_for_a_last_attempt_ends_a_minute_after_its_earliest_crash,
         ),
         caught(
             "the wait for a last attempt ignores when it crashed before",
-            f"{SUSPECTS}._shortest_crashed_attempt",
+            f"{CRASHES}._shortest_crashed_attempt",
             returns(0),
             test_wait_for_a_last_attempt_ends_a_minute_after_its_earliest_crash,
         ),

@@ -13,7 +13,7 @@ import pytest
 from buquet import Limit, StoreUnavailable
 from tests.fleet.fleet import CLAIM, POLL_MAX, PRICES, new_fleet
 from tests.simulation.faults.planting import returns, with_altered
-from tests.support.planted_faults import QUEUE, QUOTA, RESERVATIONS, RINGS, RULES, caught
+from tests.support.planted_faults import ESTIMATES, QUEUE, QUOTA, RESERVATIONS, RINGS, caught
 
 HEAVY = pytest.mark.heavy
 THREADS = 8
@@ -372,7 +372,7 @@ PLANTED_FAULTS = [
     ),
     caught(
         "long old tasks use up the quarter of short ones",
-        f"{RULES}.far_outlasts",
+        f"{ESTIMATES}.far_outlasts",
         returns(False),
         test_short_tasks_start_while_long_ones_hold_the_reserved_threads,
     ),
@@ -403,7 +403,7 @@ PLANTED_FAULTS = [
     ),
     caught(
         "running tasks tell nothing of durations",
-        f"{RULES}.measure_running_tasks",
+        f"{ESTIMATES}.measure_running_tasks",
         returns(None),
         test_new_deadline_is_urgent_before_any_task_has_finished,
     ),

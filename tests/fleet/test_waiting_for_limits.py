@@ -184,7 +184,7 @@ PLANTED_FAULTS = [
     caught(
         "all batches of a slow key are needed at once",
         f"{TABLE}._trim_waiting",
-        with_altered("_rules.occupied_seconds", returns(ready_queue.OccupiedSeconds(0, 0))),
+        with_altered("_estimates.occupied_seconds", returns(ready_queue.OccupiedSeconds(0, 0))),
         test_the_backlog_of_one_slow_key_is_not_listed_for_each_start,
     ),
 ]

@@ -11,6 +11,7 @@ from attrs import frozen
 from tests.simulation.faults.planting import Fault
 
 CONGESTION = "worker.scheduler.congestion.Congestion"
+ESTIMATES = "worker.scheduler.estimates.Estimates"
 LANE = "worker.scheduler.backlog.lanes.Lane"
 ORDER = "worker.scheduler.choosing.order"
 QUEUE = "worker.scheduler.backlog.ready_queue"

@@ -206,7 +206,7 @@ class Poller:
         with self._dispatcher.scheduling() as scheduler:
             if not self._dispatcher.is_idle():
                 return False
-            scheduler.crash_waits.burst_idle()
+            scheduler.bursts.threads_idle()
             return not scheduler.burst_status().must_go_on
 
     def _begin_scan(self, kind: ScanKind, *, whole: bool = False) -> PageRequest | None:

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 from attrs import define, field
 
+from buquet.worker.jobs import Claim
 from buquet.worker.messages import Candidate
 
 
@@ -13,6 +16,11 @@ class Load:
 
     threads: int
     now: float
+    """The store's time, in epoch seconds."""
+    monotonic: float = 0.0
+    """The monotonic time, for waits that must not change when the store's clock is set."""
+    claims: Collection[Claim] = ()
+    """The claims that run on a thread, or wait for one."""
     idle_threads: int = 0
     """The threads that wait for a task, or soon will."""
     unstarted_tasks: int = 0
@@ -32,9 +40,18 @@ class Load:
         """Whether any task is claimed or being claimed, and has no thread yet."""
         return self.unstarted_tasks + self.reserved_tasks > 0
 
-    def update(self, now: float, idle_threads: int, unstarted_tasks: int) -> None:
-        """Set the time and the dispatcher's counts."""
+    def update(
+        self,
+        now: float,
+        monotonic: float,
+        claims: Collection[Claim],
+        idle_threads: int,
+        unstarted_tasks: int,
+    ) -> None:
+        """Set the time, and the dispatcher's claims and counts."""
         self.now = now
+        self.monotonic = monotonic
+        self.claims = claims
         self.idle_threads = idle_threads
         self.unstarted_tasks = unstarted_tasks
 

@@ -21,6 +21,7 @@ from zlib import crc32
 
 from attrs import define, field
 
+from buquet.worker.jobs import DEADLINE_RISK_MARGIN_SECONDS
 from buquet.worker.messages import Candidate
 from buquet.worker.scheduler.backlog.lanes import LATE, NO_TENANT, LaneKey
 from buquet.worker.scheduler.backlog.round_robin import RoundRobin
@@ -32,7 +33,7 @@ from buquet.worker.scheduler.backlog.tiers import (
     OWN,
     HeapItem,
 )
-from buquet.worker.scheduler.limits.rules import DEADLINE_RISK_MARGIN_SECONDS, OccupiedSeconds
+from buquet.worker.scheduler.estimates import OccupiedSeconds
 from buquet.worker.scheduler.roster import Roster
 
 

@@ -22,7 +22,7 @@ from zlib import crc32
 from attrs import define
 
 from buquet.core.keys import EntrySortKey, position_after, position_before
-from buquet.worker.messages import LIMIT_REASONS, BurstStatus, Candidate
+from buquet.worker.messages import Candidate
 from buquet.worker.scheduler.backlog.lanes import (
     ALL_TENANTS,
     LATE,
@@ -33,6 +33,7 @@ from buquet.worker.scheduler.backlog.lanes import (
 )
 from buquet.worker.scheduler.backlog.ready_queue import ReadyQueue
 from buquet.worker.scheduler.backlog.round_robin import RoundRobin
+from buquet.worker.scheduler.estimates import Estimates
 from buquet.worker.scheduler.limits.rules import Rules
 from buquet.worker.scheduler.roster import Roster
 
@@ -85,6 +86,7 @@ class Table:
         round_robin: RoundRobin,
         roster: Roster,
         rules: Rules,
+        estimates: Estimates,
         late_after: float,
     ) -> None:
         self.rows: dict[str, TableRow] = {}
@@ -96,6 +98,7 @@ class Table:
         self._round_robin = round_robin
         self._roster = roster
         self._rules = rules
+        self._estimates = estimates
         self._late_after = late_after
         self._rows_by_limit: dict[str, dict[str, TableRow]] = {}
         self._hints: dict[str, str] = {}  # the digests of taken entries, by their keys
@@ -174,7 +177,7 @@ class Table:
         has_tasks_to_start = row.lane is not LATE and not candidate.is_fully_claimed
         adds_to_backlog = is_new and has_tasks_to_start
         if adds_to_backlog:
-            self._queue.assess_arrival(candidate, self._rules.occupied_seconds, now)
+            self._queue.assess_arrival(candidate, self._estimates.occupied_seconds, now)
         fits_in_memory = candidate.entry.key in self.rows
         if fits_in_memory:
             self._enqueue(row, now)
@@ -265,44 +268,6 @@ class Table:
         rows = self._rows_by_limit.get(limit, {})
         return sum(row.candidate.tasks for key, row in rows.items() if key in self._queue)
 
-    def burst_status(self, now: float, waits_until: float) -> BurstStatus:
-        """Return whether a burst must go on, and which due tasks it leaves for later.
-
-        A burst waits for a rate limit only if it allows another task by `waits_until`.
-        """
-        due_batches = self._due_batches(now)
-        put_off_batches = [each for each in due_batches if self._is_put_off(each, now, waits_until)]
-        has_work_in_memory = len(put_off_batches) < len(due_batches)
-        return BurstStatus(
-            must_go_on=self._has_work_beyond_cuts(waits_until) or has_work_in_memory,
-            put_off={each.entry.batch_id: each.tasks for each in put_off_batches},
-        )
-
-    def _due_batches(self, now: float) -> list[Candidate]:
-        """Return the batches in memory that are due, including those that have to wait."""
-        batches = (row.candidate for row in self.rows.values() if row.candidate.tasks)
-        return [each for each in batches if each.not_before <= now or each.waits_for]
-
-    def _has_work_beyond_cuts(self, waits_until: float) -> bool:
-        """Return whether batches that didn't fit into memory may start by `waits_until`."""
-        opening_times = (
-            lane.refill_needed_at if lane_key is WAITING else self._opens_at(lane_key)
-            for lane_key, lane in self.lanes.items()
-            if lane.cuts
-        )
-        return any(opens_at <= waits_until for opens_at in opening_times)
-
-    def _is_put_off(self, candidate: Candidate, now: float, waits_until: float) -> bool:
-        """Return whether a limit holds a batch back for longer than a burst waits."""
-        waits_for_limit = candidate.waits_for in LIMIT_REASONS
-        opens_at = candidate.not_before if waits_for_limit else self._opens_at(candidate)
-        return waits_until < opens_at and now < candidate.deadline
-
-    def _opens_at(self, batch_or_lane: Candidate | LaneKey) -> float:
-        """Return when a rate allows the next start; 0 if no rate is in the way."""
-        opens_at = self._rules.verdict(batch_or_lane.kind, batch_or_lane.limit).opens_at
-        return opens_at if opens_at < math.inf else 0
-
     def reclassify_all(self, now: float) -> None:
         """Arrange the table after a change that may give any candidate another lane."""
         self._queue.clear()
@@ -335,7 +300,7 @@ class Table:
                 candidates = lane.with_hidden_tasks(candidates)
             if lane_key is not LATE:
                 backlog += candidates
-        self._queue.assess_deadline_risk(backlog, self._rules.occupied_seconds, now)
+        self._queue.assess_deadline_risk(backlog, self._estimates.occupied_seconds, now)
         self._queue.remove_reorderable(now)
         batches = [row.candidate for row in self.rows.values()]
         self._round_robin.keep_only({each.tenant for each in batches if not each.is_fully_claimed})
@@ -435,7 +400,7 @@ class Table:
                 # are added up separately for each `ttl_class`.
                 line = f"{candidate.limit} {ttl_class(candidate)}"
                 needed_at[row] = min(row.ready_at + seconds_ahead[line], candidate.deadline)
-                seconds_ahead[line] += self._rules.occupied_seconds(candidate).limit
+                seconds_ahead[line] += self._estimates.occupied_seconds(candidate).limit
         for row in sorted(needed_at, key=needed_at.__getitem__)[room:]:
             lane.refill_needed_at = min(lane.refill_needed_at, needed_at[row])
             self._cut(lane, row.candidate, ALL_TENANTS)

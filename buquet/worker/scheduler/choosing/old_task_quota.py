@@ -16,7 +16,9 @@ from attrs import define, field
 
 from buquet.worker.messages import Candidate
 from buquet.worker.scheduler.backlog.ready_queue import Choice
+from buquet.worker.scheduler.estimates import Estimates
 from buquet.worker.scheduler.limits.rules import Rules
+from buquet.worker.scheduler.load import Load
 
 URGENT_PER_OLD = 3
 """How many starts, seconds or threads urgent tasks get for each that old tasks get."""
@@ -40,8 +42,9 @@ class _ThreadUse:
 class OldTaskQuota:
     """Tracks the starts and thread time that older tasks have lost to urgent tasks."""
 
-    _threads: int
+    _load: Load
     _rules: Rules
+    _estimates: Estimates
     _jumps: int = 0
     _owed_seconds: float = 0.0
     _old_read_keys: set[str] = field(factory=set)
@@ -71,7 +74,7 @@ class OldTaskQuota:
 
         With one thread, or under the same limit, only starts can.
         """
-        if self._threads == 1:
+        if self._load.threads == 1:
             return False
         if limit and limit == urgent_batch.limit:
             return False
@@ -82,27 +85,29 @@ class OldTaskQuota:
         """Return how many more old tasks of a kind fit into their threads, with prefetch."""
         use = self._thread_use(kind, priority)
         unused_threads = self._thread_quota(kind, use.shared_threads) - use.running_old_tasks
-        tasks_per_thread = 1 + self._rules.prefetch_count(kind) // self._threads
+        tasks_per_thread = 1 + self._estimates.prefetch_count(kind) // self._load.threads
         return unused_threads * tasks_per_thread - use.unstarted_old_tasks
 
     def _thread_quota(self, kind: str, shared_threads: int) -> int:
         """Return how many of the shared threads the old tasks of a kind may have."""
         quarter = math.ceil(shared_threads / (URGENT_PER_OLD + 1))
-        if self._owes_time and self._rules.is_brief(kind):
+        if self._owes_time and self._estimates.is_brief(kind):
             # Short old tasks may use half of the threads, to make up for the time that prefetched
             # urgent tasks have taken.
             return max(quarter, shared_threads // 2)
         return quarter
 
     def _thread_use(self, kind: str, priority: int) -> _ThreadUse:
-        use = _ThreadUse(self._threads)
+        use = _ThreadUse(self._load.threads)
         use.unstarted_old_tasks = len(self._old_read_keys) + self._reserved_old_tasks
-        for claim in self._rules.claims:
+        for claim in self._load.claims:
             has_higher_priority = claim.task.priority > priority
             if claim.started_at is None:
                 if claim.is_old and not has_higher_priority:
                     use.unstarted_old_tasks += 1
-            elif has_higher_priority or (claim.is_old and self._rules.far_outlasts(claim, kind)):
+            elif has_higher_priority or (
+                claim.is_old and self._estimates.far_outlasts(claim, kind)
+            ):
                 use.shared_threads -= 1
             elif claim.is_old:
                 use.running_old_tasks += 1
@@ -125,7 +130,7 @@ class OldTaskQuota:
             return
         # Old tasks can't repay more than they are owed. Urgent tasks that are still running have
         # not been counted yet, so their time so far is included in that bound.
-        uncounted_seconds = self._rules.running_urgent_seconds() if self._urgent_claims else 0.0
+        uncounted_seconds = self._estimates.running_urgent_seconds() if self._urgent_claims else 0.0
         self._owed_seconds = max(self._owed_seconds - seconds, -uncounted_seconds / URGENT_PER_OLD)
 
     def count_urgent_claims(self, tasks: int) -> None:

@@ -16,14 +16,15 @@ from itertools import chain
 from attrs import define, field
 
 from buquet.core.model import Task
-from buquet.worker.jobs import Claim
+from buquet.worker.jobs import DEADLINE_RISK_MARGIN_SECONDS, Claim, deadline_of
 from buquet.worker.messages import Candidate
 from buquet.worker.scheduler.backlog.lanes import LaneKey
 from buquet.worker.scheduler.backlog.ready_queue import ReadyQueue
 from buquet.worker.scheduler.backlog.round_robin import RoundRobin
 from buquet.worker.scheduler.backlog.table import Table, TableRow
+from buquet.worker.scheduler.estimates import Estimates
 from buquet.worker.scheduler.finding.scans import Scans
-from buquet.worker.scheduler.limits.rules import DEADLINE_RISK_MARGIN_SECONDS, Rules, deadline_of
+from buquet.worker.scheduler.limits.rules import Rules
 from buquet.worker.scheduler.load import Load
 
 MAX_FULL_LIMIT_READS_IN_A_ROW = 50
@@ -50,6 +51,7 @@ class Order:
     _queue: ReadyQueue
     _round_robin: RoundRobin
     _rules: Rules
+    _estimates: Estimates
     _scans: Scans
     _closed_key_reads: Counter[str] = field(factory=Counter)
     """By kind, how many reads in a row have found a shared limit without room."""
@@ -176,7 +178,7 @@ class Order:
         return any(
             batch.tenant != tenant
             and batch.entry.priority == priority
-            and not self._rules.is_large(batch.tasks)
+            and not self._estimates.is_large(batch.tasks)
             and not self._rules.verdict(batch.kind, batch.limit).reason
             for batch in batches
         )

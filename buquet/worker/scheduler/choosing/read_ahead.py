@@ -21,6 +21,7 @@ from buquet.worker.messages import REREAD_PAUSE_SECONDS, Candidate
 from buquet.worker.scheduler.backlog.ready_queue import ReadyQueue
 from buquet.worker.scheduler.choosing.order import Order
 from buquet.worker.scheduler.choosing.reads import Reads
+from buquet.worker.scheduler.estimates import Estimates
 from buquet.worker.scheduler.limits.claim_bounds import ClaimBounds
 from buquet.worker.scheduler.limits.rules import Rules
 from buquet.worker.scheduler.load import Load
@@ -44,6 +45,7 @@ class ReadAhead:
     _order: Order
     _queue: ReadyQueue
     _rules: Rules
+    _estimates: Estimates
     _reads: Reads
     _bounds: ClaimBounds
     _copies: dict[str, _Copy] = field(factory=dict, init=False)
@@ -63,9 +65,9 @@ class ReadAhead:
         if self._uses_until_read > 0 and self._copy_of(first):
             return []
         most = MAX_COPIES_PER_THREAD * self._load.threads
-        count = min(self._rules.prefetch_count(first.kind), most)
+        count = min(self._estimates.prefetch_count(first.kind), most)
         upcoming = {each.entry.key: each for each in (first, *self._queue.upcoming(count))}
-        expires_at = self._rules.monotonic + REREAD_PAUSE_SECONDS
+        expires_at = self._load.monotonic + REREAD_PAUSE_SECONDS
         unread = []
         copies = {}
         for key, batch in upcoming.items():
@@ -122,13 +124,13 @@ class ReadAhead:
 
     def _is_quick(self, batch: Candidate) -> bool:
         """Return whether a batch's task could be prefetched even behind all urgent claims."""
-        is_short = self._rules.prefetch_count(batch.kind) >= self._bounds.max_urgent
+        is_short = self._estimates.prefetch_count(batch.kind) >= self._bounds.max_urgent
         return is_short and self._reads.may_read_ahead(batch)
 
     def _copy_of(self, batch: Candidate) -> _Copy | None:
         copy = self._copies.get(batch.entry.key)
         # Any other read or write of the batch gives it a new candidate.
-        is_current = copy and copy.candidate is batch and self._rules.monotonic < copy.expires_at
+        is_current = copy and copy.candidate is batch and self._load.monotonic < copy.expires_at
         return copy if is_current else None
 
     def _usable_copy(self, batch: Candidate) -> Loaded | None:

@@ -15,18 +15,19 @@ from typing import NamedTuple
 from attrs import define
 
 from buquet.core.model import Task
-from buquet.worker.jobs import Claim, is_suspect
+from buquet.worker.jobs import Claim, deadline_of, is_suspect
 from buquet.worker.messages import Candidate, Reservation, recovered_among
 from buquet.worker.scheduler.backlog.lanes import NO_TENANT
 from buquet.worker.scheduler.backlog.ready_queue import Choice, MayStart, ReadyQueue
 from buquet.worker.scheduler.backlog.round_robin import RoundRobin
 from buquet.worker.scheduler.backlog.table import Table
-from buquet.worker.scheduler.choosing.crash_waits import CrashWaits
 from buquet.worker.scheduler.choosing.old_task_quota import OldTaskQuota
 from buquet.worker.scheduler.choosing.order import Order
+from buquet.worker.scheduler.crashes import CrashWaits
+from buquet.worker.scheduler.estimates import Estimates
 from buquet.worker.scheduler.limits.claim_bounds import ClaimBounds
 from buquet.worker.scheduler.limits.grants import Grants
-from buquet.worker.scheduler.limits.rules import Rules, deadline_of
+from buquet.worker.scheduler.limits.rules import Rules
 from buquet.worker.scheduler.load import Load
 
 
@@ -63,6 +64,7 @@ class Reservations:
     _queue: ReadyQueue
     _round_robin: RoundRobin
     _rules: Rules
+    _estimates: Estimates
     _grants: Grants
     _claim_bounds: ClaimBounds | None
     _is_remote: bool
@@ -165,7 +167,7 @@ class Reservations:
         # Divide the free threads, or one tenant's long tasks could occupy them all.
         if free_threads > 1 and self._round_robin.heaps:
             free_threads = math.ceil(free_threads / self._round_robin.count_with(tenant))
-        demand = free_threads + self._rules.prefetch_count(tasks[0].kind, batch_size)
+        demand = free_threads + self._estimates.prefetch_count(tasks[0].kind, batch_size)
         chosen_tasks = prefetchable_tasks[: max(demand, 0)]
         spare_threads = max(free_threads - len(chosen_tasks), 0)
         ordinary_tasks = [task for task in unprefetchable_tasks if not is_suspect(task)]
@@ -210,7 +212,7 @@ class Reservations:
         has_tenants = request.tenant or self._round_robin.heaps
         # Tasks that jump the queue for their deadline bypass the round robin, and aren't charged.
         if has_tenants and selection.is_old:
-            seconds = self._rules.request_seconds
+            seconds = self._estimates.request_seconds
             self._round_robin.charge_turn(request.tenant, tasks[0].priority, kind, seconds)
         self._round_robin.note_turn(request.tenant, kind, count)
         if selection.is_old:
@@ -220,7 +222,7 @@ class Reservations:
             self._quota.count_starts(count, selection.choice)
         self._rules.count_against_local_limit(kind, count)
         if is_suspect(tasks[0]):
-            self._rules.begin_suspect(tasks[0])
+            self._crash_waits.suspects.begin(tasks[0])
         starts = self._grants.take(limit, count, request.at) if limit else ()
         return Reservation(
             tasks,
@@ -245,7 +247,7 @@ class Reservations:
         else:
             self._quota.count_urgent_claims(claimed_count)
         if not claimed_count:  # the write has lost a race, and tries again
-            self._rules.end_attempt(task)
+            self._crash_waits.suspects.end(task)
             self._order.make_lower_priorities_wait(reservation.entry_key)
         if unused_count:
             self._round_robin.count_claims(reservation.tenant, task.kind, -unused_count)
@@ -274,9 +276,7 @@ class Reservations:
 
     def attempt_ended(self, claim: Claim, seconds: float, other_claims: Collection[Claim]) -> None:
         """Record that an attempt is over or won't start. After a suspect, others may start."""
-        self._rules.end_attempt(claim.task)
-        if claim.task.expires_at and claim.started_at is not None:
-            self._crash_waits.head_start.deadline_task_ran(claim.task, claim.started_at, seconds)
+        self._crash_waits.attempt_ended(claim, seconds)
         self._quota.count_time(seconds, is_old=claim.is_old)
         has_tenants = claim.tenant or self._round_robin.heaps
         if has_tenants and claim.started_at is not None:

@@ -13,8 +13,7 @@ from contextlib import contextmanager
 from attrs import define, field
 
 from buquet.core.model import Task
-from buquet.worker.jobs import Claim
-from buquet.worker.scheduler.limits.rules import deadline_of
+from buquet.worker.jobs import Claim, deadline_of
 from buquet.worker.scheduler.load import Load
 
 URGENT_WITHIN_LEASES = 2
