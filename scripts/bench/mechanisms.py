@@ -77,7 +77,7 @@ MECHANISMS = (
     Mechanism(
         "growing pauses",
         workloads.traffic_of_another_type,
-        {"scheduler.finding.pace.Pace._pause_since_claim": returns(0)},
+        {"scheduler.finding.remote_pace.RemotePace._pause_since_claim": returns(0)},
     ),
     Mechanism(
         "the doorbell",
@@ -98,7 +98,7 @@ MECHANISMS = (
     Mechanism(
         "follow-up polls",
         workloads.traffic_without_rings,
-        {"scheduler.finding.pace.FOLLOW_UP_POLL_FACTOR": -1},
+        {"scheduler.finding.remote_pace.FOLLOW_UP_POLL_FACTOR": -1},
     ),
     Mechanism(
         "peeks",
@@ -149,12 +149,12 @@ MECHANISMS = (
     Mechanism(
         "claim hints",
         workloads.long_tasks,
-        {"scheduler.backlog.table.Table.claim_hints": returns("")},
+        {"scheduler.remote.hints.ClaimHints.encode": returns("")},
     ),
     Mechanism(
         "early refills",
         workloads.parts_of_a_join,
-        {"scheduler.backlog.table.MAX_PEERS_BATCHES_WITHOUT_REFILL": 10**9},
+        {"scheduler.backlog.refills.MAX_PEERS_BATCHES_WITHOUT_REFILL": 10**9},
     ),
     # --- the order
     Mechanism(
@@ -241,7 +241,7 @@ MECHANISMS = (
     Mechanism(
         "the congestion window",
         workloads.spike_on_a_small_server,
-        {"scheduler.congestion.Congestion.note_claim": skip},
+        {"scheduler.remote.congestion.Congestion.note_claim": skip},
         profile="aws",
     ),
     # --- shared limits

@@ -9,7 +9,7 @@ import pytest
 
 from tests.fleet.fleet import PRICES, measure, without_journal
 from tests.simulation.faults.planting import returns, with_altered
-from tests.support.planted_faults import ROSTER, SCANS, TABLE, caught
+from tests.support.planted_faults import ROSTER, SCANS, caught
 
 HEAVY = pytest.mark.heavy
 
@@ -123,7 +123,7 @@ PLANTED_FAULTS = [
     ),
     caught(
         "claims give no hints",
-        f"{TABLE}.claim_hints",
+        "worker.scheduler.remote.hints.ClaimHints.encode",
         returns(""),
         test_steady_traffic_costs_the_same_for_any_fleet,
         workers=16,

@@ -11,9 +11,9 @@ from tests.fleet.exposure import Exposure
 from tests.fleet.fleet import new_fleet
 from tests.simulation.faults.planting import altered, returns, skip
 from tests.support.marks import heavy
-from tests.support.planted_faults import READS, caught
+from tests.support.planted_faults import caught
 
-BOUNDS = "worker.scheduler.limits.claim_bounds"
+BOUNDS = "worker.scheduler.remote.claim_bounds"
 QUICK = 0.001
 
 with_and_without_slow_hook = pytest.mark.parametrize("hook_seconds", [0, 0.2])
@@ -245,7 +245,7 @@ def test_kill_harms_at_most_65_other_tasks_per_thread(profile, batch_size, secon
         ),
         caught(
             "batches are read although there is no room",
-            f"{READS}._has_room_for",
+            f"{BOUNDS}.ClaimBounds.has_room_to_read",
             returns(True),
             test_urgent_tasks_are_read_once_and_share_their_requests,
         ),

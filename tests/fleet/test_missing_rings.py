@@ -175,7 +175,7 @@ PLANTED_FAULTS = [
     ),
     caught(
         "a task without a ring is not followed up",
-        "worker.scheduler.finding.pace.FOLLOW_UP_POLL_FACTOR",
+        "worker.scheduler.finding.remote_pace.FOLLOW_UP_POLL_FACTOR",
         -1,
         test_steady_traffic_without_rings_is_prompt_and_cheap,
     ),

@@ -9,7 +9,7 @@ from buquet.worker.scheduler.backlog import table
 from tests.fleet.fleet import CLAIM, POLL_MAX
 from tests.simulation.faults.planting import returns, with_altered
 from tests.support.marks import heavy
-from tests.support.planted_faults import ORDER, QUEUE, QUOTA, TABLE, caught
+from tests.support.planted_faults import ORDER, QUEUE, QUOTA, REFILLS, caught
 
 
 @pytest.mark.heavy
@@ -239,7 +239,7 @@ PLANTED_FAULTS = [
     ),
     caught(
         "a refill does not begin at the cut",
-        f"{TABLE}.begin_refill",
+        f"{REFILLS}.begin",
         _from_the_present,
         test_a_backlog_runs_oldest_first,
         apart=0.3,

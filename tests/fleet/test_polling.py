@@ -7,7 +7,7 @@ import pytest
 
 from buquet import StoreUnavailable, Sweeper
 from buquet.core import index, keys
-from buquet.worker.scheduler.backlog.table import Table, _hash_entry_key
+from buquet.worker.scheduler.remote.hints import ClaimHints, _hash_entry_key
 from tests.fleet.fleet import CLAIM, POLL_MAX
 from tests.simulation.faults.planting import with_altered
 from tests.support.planted_faults import SCANS, TABLE, caught
@@ -102,10 +102,10 @@ def test_a_slow_submit_is_found_beside_a_backlog_of_others(fleet):
 
 
 def test_wrong_claim_hint_delays_task_by_about_half_a_lease(fleet, monkeypatch):
-    def everything(table):
+    def everything(_hints):
         return " ".join(_hash_entry_key(each.key) for each in fleet.bucket.list(keys.READY))
 
-    monkeypatch.setattr(Table, "claim_hints", everything)
+    monkeypatch.setattr(ClaimHints, "encode", everything)
     fleet.start(2, threads=1, lease=timedelta(seconds=20))
     fleet.run(21)  # between two watches, so that the workers poll one after the other
 

@@ -10,7 +10,7 @@ from tests.fleet.database import ROUND_TRIP_SECONDS
 from tests.fleet.fleet import new_fleet
 from tests.fleet.tenants import Site
 from tests.simulation.faults.planting import returns, with_altered
-from tests.support.planted_faults import READ_AHEAD, READS, ROUND_ROBIN, caught
+from tests.support.planted_faults import READ_AHEAD, RISKY_READS, ROUND_ROBIN, caught
 
 QUICK = 0.0002
 ROUND_TRIP = ROUND_TRIP_SECONDS["postgres-far"]
@@ -307,7 +307,7 @@ def retry_lost_races(try_commit, context, writes, **options):
         ),
         caught(
             "a peer's share is read ahead after lost races",
-            f"{READS}.may_read_ahead",
+            f"{RISKY_READS}.would_waste_copy",
             with_altered("_peers_are_active_until", 0),
             test_workers_rarely_race_for_a_live_peers_share,
         ),

@@ -136,13 +136,13 @@ PLANTED_FAULTS = [
     ),
     caught(
         "a slowdown never becomes the baseline",
-        "worker.scheduler.congestion.BASELINE_SECONDS",
+        "worker.scheduler.remote.congestion.BASELINE_SECONDS",
         math.inf,
         test_expiry_catches_up_within_minutes_of_a_lasting_slowdown,
     ),
     caught(
         "a stall inflates the claim margin",
-        "worker.scheduler.choosing.claim_margin.MAX_MARGIN_FACTOR",
+        "worker.scheduler.claim_margin.MAX_MARGIN_FACTOR",
         math.inf,
         test_stall_during_a_read_costs_no_later_task_its_deadline,
     ),

@@ -13,7 +13,7 @@ from tests.fleet.fleet import new_fleet
 from tests.fleet.overload import App, bounded_fan_outs, share_started_after_spike
 from tests.simulation.engine import SimClock
 from tests.simulation.faults.planting import returns, skip
-from tests.support.planted_faults import CONGESTION, READS, caught
+from tests.support.planted_faults import CONGESTION, RISKY_READS, caught
 
 WARNING = "The store is slow"
 
@@ -175,7 +175,7 @@ PLANTED_FAULTS = [
     ),
     caught(
         "workers keep racing for their peers' tasks",
-        f"{READS}._is_store_too_busy_for",
+        f"{RISKY_READS}.must_wait",
         returns(False),
         test_large_fleet_does_not_overload_its_store_with_lost_reads,
     ),

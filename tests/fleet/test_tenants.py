@@ -20,7 +20,13 @@ from tests.fleet.tenants import (
     threads_beside_a_hanging_tenant,
 )
 from tests.simulation.faults.planting import returns, skip
-from tests.support.planted_faults import LANE, RESERVATIONS, ROUND_ROBIN, TABLE, caught
+from tests.support.planted_faults import (
+    CHARGES,
+    LANE,
+    REFILLS,
+    ROUND_ROBIN,
+    caught,
+)
 
 HEAVY = pytest.mark.heavy
 
@@ -449,7 +455,7 @@ PLANTED_FAULTS = [
     ),
     caught(
         "a tenant that runs low waits for the refill of its lane",
-        f"{TABLE}._plan_refill_by_tenant",
+        f"{REFILLS}._plan_by_tenant",
         skip,
         test_short_tasks_keep_three_of_eight_threads_beside_long_ones,
     ),
@@ -467,7 +473,7 @@ PLANTED_FAULTS = [
     ),
     caught(
         "a slow task among quick ones costs all its time",
-        f"{RESERVATIONS}._max_cost",
+        f"{CHARGES}._max_cost",
         returns(math.inf),
         test_mails_go_on_after_a_slow_task_among_quick_tenants,
     ),

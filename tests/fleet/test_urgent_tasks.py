@@ -13,7 +13,14 @@ import pytest
 from buquet import Limit, StoreUnavailable
 from tests.fleet.fleet import CLAIM, POLL_MAX, PRICES, new_fleet
 from tests.simulation.faults.planting import returns, with_altered
-from tests.support.planted_faults import ESTIMATES, QUEUE, QUOTA, RESERVATIONS, RINGS, caught
+from tests.support.planted_faults import (
+    ESTIMATES,
+    QUEUE,
+    QUOTA,
+    RINGS,
+    SELECTOR,
+    caught,
+)
 
 HEAVY = pytest.mark.heavy
 THREADS = 8
@@ -391,7 +398,7 @@ PLANTED_FAULTS = [
     ),
     caught(
         "an old batch takes every free thread",
-        f"{RESERVATIONS}._leave_threads_to_urgent",
+        f"{SELECTOR}._leave_threads_to_urgent",
         lambda _original, scheduler, chosen, *_: chosen,
         test_old_batch_takes_only_a_quarter_of_the_threads,
     ),

@@ -26,7 +26,10 @@ CONSTANTS = {
     "full keys": ["worker.scheduler.limits.grants.MAX_LIMIT_READS_PER_POLL"],
     "spent keys": ["worker.scheduler.limits.grants.MAX_REMEMBERED_FULL_LIMITS"],
     "misses": ["worker.scheduler.choosing.order.MAX_FULL_LIMIT_READS_IN_A_ROW"],
-    "confirm": ["worker.scheduler.limits.grants.SLOT_CONFIRM_SECONDS"],
+    "confirm": [
+        "worker.scheduler.limits.grant.SLOT_CONFIRM_SECONDS",
+        "worker.scheduler.limits.grants.SLOT_CONFIRM_SECONDS",
+    ],
     "recheck": [
         "core.dependencies.DEPENDENCY_RECHECK_INTERVAL",
         "sweeper.blocked.DEPENDENCY_RECHECK_INTERVAL",
@@ -40,7 +43,7 @@ CONSTANTS = {
     "small join": ["core.dependencies.MIN_BATCHES_TO_SAVE_PROGRESS"],
     "join reads": ["core.dependencies.MAX_READS_PER_CHECK"],
     "tasks per key": ["client.submit.unique.KEPT_TASKS_PER_KEY", "core.copies.KEPT_TASKS_PER_KEY"],
-    "reads": ["worker.scheduler.finding.pace.DOORBELL_READS_PER_POLL"],
+    "reads": ["worker.scheduler.finding.remote_pace.DOORBELL_READS_PER_POLL"],
     "cover": ["core.doorbell.MAX_COVER_SECONDS"],
     "deadlines": ["worker.scheduler.finding.deadlines.MAX_TRACKED_ENTRIES"],
     "local control gap": ["worker.heartbeat.LOCAL_CONTROL_GAP_SECONDS"],

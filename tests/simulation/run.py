@@ -24,7 +24,6 @@ from buquet.ledger.worker_records import WorkerRecords
 from buquet.store.journal import JOURNAL
 from buquet.sweeper import Sweeper
 from buquet.worker.execute.watchdog import TimedAttempt
-from buquet.worker.scheduler.backlog import table
 from tests.simulation import (
     doorbell_plans,
     feature_plans,
@@ -253,12 +252,13 @@ class _World:
     @contextmanager
     def varied(self) -> Iterator[None]:
         """Give each process the format, the roster and the hints that the plan has for it."""
-        new_batch, live, taken = index.new_batch, WorkerRecords.live, table.Table.claim_hints
+        new_batch, live = index.new_batch, WorkerRecords.live
         replace = transitions.replace
         # Imported here, since `make compare` also loads this module with earlier releases.
         from buquet.core import overdue
+        from buquet.worker.scheduler.remote import hints
 
-        is_backlog = overdue.is_backlog
+        is_backlog, taken = overdue.is_backlog, hints.ClaimHints.encode
 
         def actor() -> Actor:
             return next(part.plan for part in self.parts if part.process is current().process)
@@ -281,7 +281,7 @@ class _World:
             return found if actor().roster == "true" else []
 
         def as_it_tells(own):
-            everything = map(table._hash_entry_key, self.server.keys_under(READY))
+            everything = map(hints._hash_entry_key, self.server.keys_under(READY))
             return " ".join(everything) if actor().lies else taken(own)
 
         with (
@@ -289,7 +289,7 @@ class _World:
             mock.patch.object(transitions, "replace", as_its_version_does),
             mock.patch.object(WorkerRecords, "live", as_it_believes),
             mock.patch.object(overdue, "is_backlog", if_it_catches_up),
-            mock.patch.object(table.Table, "claim_hints", as_it_tells),
+            mock.patch.object(hints.ClaimHints, "encode", as_it_tells),
         ):
             yield
 

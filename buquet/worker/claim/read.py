@@ -34,7 +34,7 @@ def read_and_claim(context: ClaimContext, first: Candidate) -> None:
     If the store groups its commits, similar one-task batches are read and claimed along with it.
     """
     with context.dispatcher.scheduling() as scheduler:
-        candidates = [first, *scheduler.reads.begin_similar(first)]
+        candidates = [first, *scheduler.groups.begin(first)]
         is_alone = not scheduler.has_peers()
         copies = scheduler.read_ahead.take_copies(candidates) if scheduler.read_ahead else {}
     claim_group(context, candidates, copies, is_alone=is_alone)
@@ -65,7 +65,7 @@ def claim_group(
         with dispatcher.scheduling() as scheduler:
             if not won:
                 scheduler.claim_margin.note_wasted_read(candidates[0], seconds)
-            if scheduler.reads.end(candidates, won):
+            if scheduler.reads_ended(candidates, won):
                 dispatcher.timer.wake()
     report_latency(context, seconds, has_won=bool(won))
     if won and is_cut_short_by_bound and context.abilities.bulk_reads:

@@ -18,6 +18,7 @@ from attrs import define, field, frozen
 
 from buquet.core.keys import Entry
 from buquet.core.records import WorkerRecord
+from buquet.worker.messages import Candidate
 
 ANY_TYPE = ""
 """Stands in for a task type where a decision concerns no particular type."""
@@ -213,6 +214,10 @@ class Roster:
     def owns(self, entry: Entry) -> bool:
         """Return whether an entry is in this worker's share."""
         return self.fleet_position(entry.task_type).owns(entry.batch_id)
+
+    def may_be_taken(self, batch: Candidate) -> bool:
+        """Return whether a batch is in the share of a peer, which may have claimed it already."""
+        return batch.is_unread and not (batch.limit or self.owns(batch.entry))
 
     def fleet_position(self, task_type: str) -> FleetPosition:
         """Return this worker's position among the workers that serve a task type.

@@ -110,7 +110,7 @@ def _(write, grants, grant, record, slots, now, starts=()):
 add(
     "rate",
     "a start never lapses",
-    "worker.scheduler.limits.grants._Grant.count_stale_starts",
+    "worker.scheduler.limits.grant.Grant.count_stale_starts",
     returns(0),
 )
 

@@ -9,7 +9,7 @@ from tests.simulation.faults.planting import Catalog, altered
 catalog = Catalog("progress")
 add, wrap = catalog.add, catalog.wrap
 
-RESERVATIONS = "worker.scheduler.choosing.reservations.Reservations"
+SELECTOR = "worker.scheduler.choosing.selector.Selector"
 
 
 @wrap(
@@ -31,12 +31,12 @@ def _(close, grants, key, reason, until, now):
     close(grants, key, reason, until + 60, now + 60)
 
 
-@wrap("priority", "a freed slot counts only for its own batch", f"{RESERVATIONS}._select")
-def _(select, reservations, *rest, **options):
+@wrap("priority", "a freed slot counts only for its own batch", f"{SELECTOR}.select")
+def _(select, selector, *rest, **options):
     def first(_ending_claims):
-        return reservations._order.first()
+        return selector._order.first()
 
-    return select(altered(reservations, "_order.first", first), *rest, **options)
+    return select(altered(selector, "_order.first", first), *rest, **options)
 
 
 @wrap(

@@ -83,7 +83,7 @@ add("prompt", "a busy worker rings for nobody", "worker.run.poller.Poller._ring_
 add(
     "prompt",
     "a doorbell that can't be read is relied on",
-    "worker.scheduler.finding.pace.Pace._idle_poll_times",
+    "worker.scheduler.finding.remote_pace.RemotePace._idle_poll_times",
     with_altered("_rings.is_readable", True),
 )
 add(
@@ -101,19 +101,18 @@ add(
 
 # --- urgent tasks beside a backlog
 
-PACE = "worker.scheduler.finding.pace.Pace"
 QUOTA = "worker.scheduler.choosing.old_task_quota.OldTaskQuota"
 
 add(
     "priority",
     "a busy worker ignores the revision",
-    f"{PACE}._local_peek_times",
+    "worker.scheduler.finding.pace.LocalPace._peek_times",
     with_altered("_rings.needs_peek", False),
 )
 add(
     "priority",
     "a busy worker ignores rings",
-    f"{PACE}._remote_peek_times",
+    "worker.scheduler.finding.remote_pace.RemotePace._peek_times",
     with_altered("_rings.needs_peek", False),
 )
 add(

@@ -86,7 +86,7 @@ def test_queries_change_nothing():
     scheduler = driver.scheduler
     before = pickle.dumps(scheduler)
 
-    scheduler.order.first(driver.claims), scheduler.reads.next_batch(), scheduler.plan()
+    scheduler.order.first(driver.claims), scheduler.demand.next_batch(), scheduler.plan()
     scheduler.burst_status()
     scheduler.verdict("locked", "new"), scheduler.status(), scheduler.claim_hints()
 

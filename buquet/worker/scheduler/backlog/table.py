@@ -17,11 +17,10 @@ from collections.abc import Collection, Mapping
 from heapq import heappop, heappush
 from operator import attrgetter
 from typing import NamedTuple
-from zlib import crc32
 
 from attrs import define
 
-from buquet.core.keys import EntrySortKey, position_after, position_before
+from buquet.core.keys import EntrySortKey
 from buquet.worker.messages import Candidate
 from buquet.worker.scheduler.backlog.lanes import (
     ALL_TENANTS,
@@ -32,24 +31,16 @@ from buquet.worker.scheduler.backlog.lanes import (
     ttl_class,
 )
 from buquet.worker.scheduler.backlog.ready_queue import ReadyQueue
+from buquet.worker.scheduler.backlog.refills import Refills
 from buquet.worker.scheduler.backlog.round_robin import RoundRobin
 from buquet.worker.scheduler.estimates import Estimates
 from buquet.worker.scheduler.limits.rules import Rules
+from buquet.worker.scheduler.remote.hints import ClaimHints, hinted_keys
 from buquet.worker.scheduler.roster import Roster
 
 MAX_CANDIDATES = 5000
 """How many due candidates are kept, in all lanes together. The `WAITING` lane, for batches whose
 shared limit has no room, may keep a fifth of this number in addition."""
-
-LISTING_COST_IN_READS = 16
-"""About how many reads cost as much as one listing."""
-
-MAX_PEERS_BATCHES_WITHOUT_REFILL = 4 * LISTING_COST_IN_READS
-"""If peers own more of a lane, it is listed again before this worker's share runs out, even if it
-is not cut. Otherwise the worker would go on to read many batches that its peers have run."""
-
-MAX_CLAIM_HINTS = 200
-"""The most hashes of fully claimed entries that a claim stores in its batch, for peers to skip."""
 
 IGNORE_DROPPED_SECONDS = 60.0
 """How long an obsolete entry is ignored in listings while it waits to be deleted. After that, it is
@@ -94,14 +85,14 @@ class Table:
         self.dropped_until: OrderedDict[str, float] = OrderedDict()
         self.limits_of_cut_entries: dict[str, str] = {}
         """The limit keys of entries evicted from memory, if it took a read to find them."""
+        self.refills = Refills(self.lanes, roster)
+        self.hints = ClaimHints()
         self._queue = queue
         self._round_robin = round_robin
-        self._roster = roster
         self._rules = rules
         self._estimates = estimates
         self._late_after = late_after
         self._rows_by_limit: dict[str, dict[str, TableRow]] = {}
-        self._hints: dict[str, str] = {}  # the digests of taken entries, by their keys
         self._alarms: list[_Alarm] = []  # a heap
         self._trim_at_size = MAX_CANDIDATES
 
@@ -132,7 +123,7 @@ class Table:
             if candidate.limit:
                 self._rows_by_limit.setdefault(candidate.limit, {})[entry.key] = row
             if candidate.is_fully_claimed:
-                self._hints[entry.key] = _hash_entry_key(entry.key)
+                self.hints.add(entry.key)
             if len(self.rows) > self._trim_at_size:
                 self._trim(now)
         return row
@@ -221,7 +212,7 @@ class Table:
         if row is None:
             return
         self._queue.remove(row.candidate, row.lane)
-        self._hints.pop(key, None)
+        self.hints.remove(key)
         if limit := row.candidate.limit:
             del self._rows_by_limit[limit][key]
             if not self._rows_by_limit[limit]:
@@ -295,7 +286,9 @@ class Table:
         backlog = []
         for lane_key, lane in tuple(self.lanes.items()):
             candidates = [row.candidate for row in due_rows.get(lane_key, ())]
-            self._plan_refill(lane_key, candidates)
+            self.refills.plan(lane_key, candidates)
+            if not (candidates or lane.is_partial):
+                del self.lanes[lane_key]
             if candidates and lane.cuts and lane_key is not WAITING:
                 candidates = lane.with_hidden_tasks(candidates)
             if lane_key is not LATE:
@@ -308,43 +301,6 @@ class Table:
         for key, row in self.rows.items():
             if key not in self._queue:
                 self._enqueue(row, now)
-
-    def _plan_refill(self, lane_key: LaneKey, candidates: list[Candidate]) -> None:
-        lane = self.lanes[lane_key]
-        own_count = self._count_own(candidates)
-        lane.first_position = candidates[0].entry.position if candidates else None
-        lane.last_position = candidates[-1].entry.position if candidates else None
-        peers_own_many = len(candidates) - own_count > MAX_PEERS_BATCHES_WITHOUT_REFILL
-        if not (candidates or lane.is_partial):
-            del self.lanes[lane_key]
-        elif lane_key is not WAITING and (lane.is_partial or peers_own_many):
-            reads = _reads_until_refill(len(candidates), own_count)
-            lane.reads_until_refill = min(lane.reads_until_refill, reads)
-            if lane.rows_per_tenant >= LISTING_COST_IN_READS:
-                self._plan_refill_by_tenant(lane, candidates)
-        else:
-            lane.reads_until_refill = math.inf
-
-    def _plan_refill_by_tenant(self, lane: Lane, candidates: list[Candidate]) -> None:
-        """Plan to list the lane again when any tenant has few of its batches left in memory.
-
-        Don't use this if each tenant has only a few rows, or every task would cause a listing.
-        """
-        candidates_by_tenant: defaultdict[str, list[Candidate]] = defaultdict(list)
-        for candidate in candidates:
-            candidates_by_tenant[candidate.tenant].append(candidate)
-        reads_by_tenant = lane.reads_by_tenant_until_refill
-        for tenant in lane.cuts.keys() - {ALL_TENANTS}:
-            batches = candidates_by_tenant[tenant]
-            reads = _reads_until_refill(len(batches), self._count_own(batches))
-            reads_by_tenant[tenant] = min(reads_by_tenant.get(tenant, reads), reads)
-            if not reads:
-                lane.reads_until_refill = 0
-
-    def _count_own(self, candidates: list[Candidate]) -> int:
-        if not self._roster.peers:
-            return len(candidates)
-        return sum(self._roster.owns(candidate.entry) for candidate in candidates)
 
     def _trim(self, now: float) -> dict[LaneKey, list[TableRow]]:
         """Truncate long lanes to fit in memory. Return each lane's due rows, oldest first."""
@@ -415,28 +371,6 @@ class Table:
 
     # --- Changes made by scans
 
-    def begin_refill(self, now: float) -> tuple[list[LaneKey], EntrySortKey, EntrySortKey]:
-        """Mark the lanes that need to be listed again as refilling. Return them, and the range.
-
-        The lanes of limit keys are refilled together: they may be hundreds, in the same pages.
-        """
-        lane_keys = [lane_key for lane_key, lane in self.lanes.items() if lane.refill_at <= now]
-        if any(lane_key.limit for lane_key in lane_keys):
-            lane_keys += [key for key, lane in self.lanes.items() if key.limit and lane.cuts]
-        lane_keys = list(dict.fromkeys(lane_keys))
-        end = position_after(now)
-        since = end
-        until = position_before(0.0)
-        for lane_key in lane_keys:
-            lane = self.lanes[lane_key]
-            # Only peers can make the candidates in memory outdated. Without peers, there is no need
-            # to list the front of the lane again.
-            front = lane.first_position if self._roster.peers else None
-            since = min(since, lane.cut or end, front or end)
-            until = max(until, end if lane.cuts else lane.last_position or end)
-            lane.begin_refill()
-        return lane_keys, since, until
-
     def increase_task_counts(self, tasks: Mapping[LaneKey, int]) -> None:
         """Raise each lane's task count to the number that a scan has found so far."""
         for lane_key, lane in self.lanes.items():
@@ -447,14 +381,6 @@ class Table:
         for lane_key, lane in self.lanes.items():
             lane.tasks = tasks.get(lane_key, 0) + (0 if is_whole else lane.tasks)
 
-    def end_refill(self, refilled_lanes: Collection[LaneKey], *, is_whole: bool) -> None:
-        """Record that a scan has refilled some lanes or, if `is_whole`, listed all entries."""
-        for lane_key, lane in self.lanes.items():
-            if lane_key in refilled_lanes or (is_whole and not lane.is_partial):
-                lane.reads_until_refill = math.inf
-                lane.reads_by_tenant_until_refill = {}
-                lane.is_refilling = False
-
     def remove_unlisted(self, keys: Collection[str], until: EntrySortKey) -> None:
         """Remove the candidates in `keys` that lie before `until`: a scan has not found them."""
         for key in keys:
@@ -462,19 +388,13 @@ class Table:
                 self.remove(key)
                 self.limits_of_cut_entries.pop(key, None)
 
-    # --- Claim hints. A listing doesn't show that a batch is fully claimed. Each claim therefore
-    # stores hashes of the fully claimed entries that its worker knows of, so that a peer who reads
-    # this batch can skip the others.
+    # --- Claim hints
 
     def note_claim(self, key: str, tasks: int) -> None:
         """Record a claim of `tasks` tasks. If that is the whole batch, tell peers to skip it."""
         row = self.rows.get(key)
         if row and tasks == row.candidate.entry.count:
-            self._hints[key] = _hash_entry_key(key)
-
-    def claim_hints(self) -> str:
-        """Return hashes of the entries in which nothing is left to claim, separated by spaces."""
-        return " ".join([*self._hints.values()][-MAX_CLAIM_HINTS:])
+            self.hints.add(key)
 
     def apply_claim_hints(self, hints: str, now: float, until: float) -> None:
         """Postpone reading the candidates that a peer's `hints` report as fully claimed.
@@ -483,32 +403,16 @@ class Table:
         """
         if not hints:
             return
-        digests = set(hints.split(" ", MAX_CLAIM_HINTS))
-        shortened_lanes: set[LaneKey] = set()
-        for key, row in tuple(self.rows.items()):
-            candidate = row.candidate
-            if candidate.is_unread and row.ready_at <= now and _hash_entry_key(key) in digests:
-                taken_batch = candidate._replace(
-                    not_before=until, is_fully_claimed=True, is_unread=False
-                )
-                self.offer(taken_batch, now)
-                shortened_lanes.add(row.lane)
-        if shortened_lanes:
-            self._refill_before_empty(shortened_lanes)
-
-    def _refill_before_empty(self, lane_keys: Collection[LaneKey]) -> None:
-        """Make sure that truncated lanes are listed again before they run out of candidates."""
-        queued_counts = Counter(row.lane for key, row in self.rows.items() if key in self._queue)
-        for lane_key in lane_keys:
-            lane = self.lanes.get(lane_key)
-            if lane and lane.cuts and lane_key is not WAITING:
-                lane.reads_until_refill = min(lane.reads_until_refill, queued_counts[lane_key])
-
-
-def _reads_until_refill(candidate_count: int, own_count: int) -> int:
-    # Refill before this worker's share runs out. By then, peers have claimed much of the rest.
-    reads = min(max(own_count, LISTING_COST_IN_READS), candidate_count)
-    return math.ceil(reads * 0.75)
+        rows = self.rows.items()
+        unread_keys = [key for key, row in rows if row.candidate.is_unread and row.ready_at <= now]
+        taken_rows = [self.rows[key] for key in hinted_keys(hints, unread_keys)]
+        for row in taken_rows:
+            batch = row.candidate._replace(not_before=until, is_fully_claimed=True, is_unread=False)
+            self.offer(batch, now)
+        if taken_rows:
+            queued_counts = Counter(row.lane for key, row in rows if key in self._queue)
+            for row in taken_rows:
+                self.refills.hasten(row.lane, queued_counts[row.lane])
 
 
 def _round_by_row(rows: list[TableRow]) -> dict[TableRow, int]:
@@ -519,7 +423,3 @@ def _round_by_row(rows: list[TableRow]) -> dict[TableRow, int]:
         rounds[row] = counts[row.candidate.tenant]
         counts[row.candidate.tenant] += 1
     return rounds
-
-
-def _hash_entry_key(key: str) -> str:
-    return f"{crc32(key.encode()):x}"

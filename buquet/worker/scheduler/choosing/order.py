@@ -19,7 +19,7 @@ from buquet.core.model import Task
 from buquet.worker.jobs import DEADLINE_RISK_MARGIN_SECONDS, Claim, deadline_of
 from buquet.worker.messages import Candidate
 from buquet.worker.scheduler.backlog.lanes import LaneKey
-from buquet.worker.scheduler.backlog.ready_queue import ReadyQueue
+from buquet.worker.scheduler.backlog.ready_queue import Choice, ReadyQueue
 from buquet.worker.scheduler.backlog.round_robin import RoundRobin
 from buquet.worker.scheduler.backlog.table import Table, TableRow
 from buquet.worker.scheduler.estimates import Estimates
@@ -127,6 +127,22 @@ class Order:
         wait_ends = self._rows_being_written.values()
         return min((until for until in wait_ends if until > self._load.now), default=math.inf)
 
+    def allows_prefetch(self, batch: Candidate) -> bool:
+        """Return whether a batch's tasks and tenant allow a claim before a thread is free."""
+        return not (batch.needs_free_thread or self._round_robin.is_slow(batch.tenant, batch.kind))
+
+    def compare_with_oldest(
+        self, batch: Candidate, ending_claims: Collection[Claim] = ()
+    ) -> Choice:
+        """Return how the batch that goes next compares with the oldest one that may start."""
+        may_start = partial(self.may_start, ending_claims=ending_claims)
+        return self._queue.compare_with_oldest(batch, may_start, self._load.now)
+
+    def first_at_risk(self, priority: int, ending_claims: Collection[Claim]) -> Candidate | None:
+        """Return the first batch of a priority that may start, and whose deadline is at risk."""
+        may_start = partial(self.may_start, ending_claims=ending_claims)
+        return self._queue.first_at_risk(priority, may_start)
+
     # --- the rivals of a batch in which tasks are about to be claimed
 
     def is_outranked(self, priority: int, limit: str, ending_claims: Collection[Claim]) -> bool:
@@ -184,6 +200,10 @@ class Order:
         )
 
     # --- events
+
+    def note_choice(self, choice: Choice) -> None:
+        """Record how far this worker has come in its own part of the backlog."""
+        self._queue.note_choice(choice)
 
     def make_lower_priorities_wait(self, key: str) -> None:
         """Hold lower priorities back for a moment, or until a batch is queued again."""

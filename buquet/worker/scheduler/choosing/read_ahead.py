@@ -21,10 +21,12 @@ from buquet.worker.messages import REREAD_PAUSE_SECONDS, Candidate
 from buquet.worker.scheduler.backlog.ready_queue import ReadyQueue
 from buquet.worker.scheduler.choosing.order import Order
 from buquet.worker.scheduler.choosing.reads import Reads
+from buquet.worker.scheduler.choosing.remote_groups import RemoteGroups
 from buquet.worker.scheduler.estimates import Estimates
-from buquet.worker.scheduler.limits.claim_bounds import ClaimBounds
 from buquet.worker.scheduler.limits.rules import Rules
 from buquet.worker.scheduler.load import Load
+from buquet.worker.scheduler.remote.claim_bounds import ClaimBounds
+from buquet.worker.scheduler.remote.risky_reads import RiskyReads
 
 MAX_COPIES_PER_THREAD = 16
 """That lasts for eight round trips, so the next read has ended before the copies run out."""
@@ -47,6 +49,8 @@ class ReadAhead:
     _rules: Rules
     _estimates: Estimates
     _reads: Reads
+    _groups: RemoteGroups
+    _risky_reads: RiskyReads
     _bounds: ClaimBounds
     _copies: dict[str, _Copy] = field(factory=dict, init=False)
     _uses_until_read: int = field(default=0, init=False)
@@ -101,7 +105,7 @@ class ReadAhead:
         count = max(min(room, len(ending)), room - len(self._load.batches_being_read))
         batches: list[Candidate] = []
         while len(batches) < count and (batch := self._order.first()) and self._usable_copy(batch):
-            if len(batches) >= self._reads.max_group_size(batch.kind):
+            if len(batches) >= self._groups.max_size(batch.kind):
                 break
             self._reads.begin(batch, joins_group=bool(batches))
             batches.append(batch)
@@ -125,7 +129,9 @@ class ReadAhead:
     def _is_quick(self, batch: Candidate) -> bool:
         """Return whether a batch's task could be prefetched even behind all urgent claims."""
         is_short = self._estimates.prefetch_count(batch.kind) >= self._bounds.max_urgent
-        return is_short and self._reads.may_read_ahead(batch)
+        if not is_short or batch.limit or not self._order.allows_prefetch(batch):
+            return False
+        return self._groups.admits(batch) and not self._risky_reads.would_waste_copy(batch)
 
     def _copy_of(self, batch: Candidate) -> _Copy | None:
         copy = self._copies.get(batch.entry.key)

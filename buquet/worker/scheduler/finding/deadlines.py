@@ -19,8 +19,8 @@ from buquet.core.keys import AFTER_ALL_KEYS, Entry
 from buquet.ledger.reader import ListedEntry
 from buquet.store import Listed
 from buquet.worker.messages import PageRequest
-from buquet.worker.scheduler.congestion import Congestion
 from buquet.worker.scheduler.finding.overdue import Overdue
+from buquet.worker.scheduler.remote.congestion import Congestion
 from buquet.worker.scheduler.roster import Roster
 
 MAX_TRACKED_ENTRIES = 2000

@@ -10,7 +10,7 @@ from attrs import define
 from buquet.ledger.doorbell import DoorbellReading
 from buquet.ledger.reader import ListedEntry
 from buquet.store import Listed
-from buquet.worker.messages import PageRequest, PageResult, ScanKind
+from buquet.worker.messages import Candidate, PageRequest, PageResult, ScanKind
 from buquet.worker.scheduler.backlog.table import Table
 from buquet.worker.scheduler.finding.deadlines import Deadlines
 from buquet.worker.scheduler.finding.overdue import Overdue
@@ -91,6 +91,17 @@ class Finder:
             self._deadlines.add(listed, deadline)
         elif deadline > self._load.now:  # a poll has to find the task late
             self._scans.ensure_poll_before(deadline + self._poll_max)
+
+    def leave_to_later_poll(self, candidate: Candidate) -> bool:
+        """Leave a batch to a later poll if it isn't due within `poll_max`. Return whether so.
+
+        A recovered batch stays in the table instead, since its key doesn't show that it goes first.
+        """
+        is_due_after_next_poll = candidate.entry.due > self._load.now + self._poll_max
+        is_left = is_due_after_next_poll and not candidate.is_recovered
+        if is_left:
+            self._scans.ensure_poll_before(candidate.entry.due)
+        return is_left
 
     def take_entries_to_expire(
         self, next_deadlines: Mapping[str, float]

@@ -16,8 +16,8 @@ from attrs import define, field
 
 from buquet.core import overdue
 from buquet.core.keys import Entry
-from buquet.worker.scheduler.congestion import Congestion
 from buquet.worker.scheduler.load import Load
+from buquet.worker.scheduler.remote.congestion import Congestion
 
 
 @define(eq=False)

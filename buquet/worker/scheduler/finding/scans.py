@@ -168,7 +168,7 @@ class Scans:
             scan.unseen_keys = set(table.limits_of_cut_entries)
             self._look_back_at = now + FULL_SCAN_INTERVAL.total_seconds()
         elif kind is ScanKind.REFILL:
-            lanes, scan.since, scan.until = table.begin_refill(now)
+            lanes, scan.since, scan.until = table.refills.begin(now)
             scan.lanes = frozenset(lanes)
             scan.is_whole = False
         elif kind is ScanKind.POLL and self.has_long_backlog and not whole:
@@ -305,7 +305,7 @@ class Scans:
         table.remove_unlisted(scan.unseen_keys, scan.until)
         if kind is not ScanKind.REFILL:
             table.update_lane_task_counts(scan.tasks, is_whole=scan.is_whole)
-        table.end_refill(scan.lanes, is_whole=scan.is_whole)
+        table.refills.end(scan.lanes, is_whole=scan.is_whole)
         if scan.is_whole:
             self._whole_scan_size = scan.key_count
             self._last_whole_scan_at = max(self._last_whole_scan_at, scan.begun_at)

@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import NamedTuple
 
-from attrs import define, evolve, field
+from attrs import evolve
 
 from buquet.core.calls import type_of_kind
 from buquet.core.slots import RATE_RESERVATION_SECONDS, LimitRecord
@@ -29,17 +29,13 @@ from buquet.worker.messages import (
     MayStartVerdict,
     WaitReason,
 )
+from buquet.worker.scheduler.limits.grant import (
+    RESERVED_START_VALID_SECONDS,
+    SLOT_CONFIRM_SECONDS,
+    Grant,
+)
 from buquet.worker.scheduler.roster import Roster
 from buquet.worker.settings import Settings
-
-RESERVED_START_VALID_SECONDS = 1.0
-"""How long after its time a reserved start may still be used. If starts never lapsed, a worker
-could use many overdue ones at once, and exceed the rate."""
-
-SLOT_CONFIRM_SECONDS = 10.0
-"""How long a worker may reuse its slots for further tasks, before it reads the limit again to see
-whether peers are waiting. Otherwise a worker with a backlog would keep out a type that only a peer
-serves."""
 
 REMOTE_IDLE_SLOT_SECONDS = 1.0
 """How long an unused slot is kept for the next task, on S3. If it were given back at once, each
@@ -68,76 +64,6 @@ class LimitDemand(NamedTuple):
     """How long a task takes."""
 
 
-@define(eq=False)
-class _Grant:
-    """The slots and start times of one limit key."""
-
-    seen_at: float
-    concurrency: int | None = None
-    spacing: float = 0.0
-    """The seconds between two starts under the limit's rate; 0 if it has none. Like `concurrency`,
-    it is unknown until the first `LimitRequest` for the key."""
-    slots: int = 0
-    used_slots: int = 0
-    """How many claims the worker has under the key, or is making."""
-    stored_slots: int | None = None
-    """How many slots the limit's record in the store gives this worker; after an unclear write, the
-    most that it may give. 0 means that the worker is queued for a slot, and None that it is not in
-    the record."""
-    is_stored_count_certain: bool = True
-    """Whether `stored_slots` is known to be right. False from a failed write or a lapsed lease to
-    the next write."""
-    starts: list[float] = field(factory=list)
-    unused_start: float = 0.0
-    """The time of an unused start that is being given back; otherwise 0. Starts are given back only
-    if the rate spaces them more than `RATE_RESERVATION_SECONDS` apart."""
-    write_id: str = ""
-    """The id of this worker's last write."""
-    confirmed_at: float = 0.0
-    idle_since: float = 0.0
-    """When all of the worker's slots were last in use."""
-    is_busy: bool = False
-    """Whether a thread is reading or writing the stored limit."""
-    slots_refused_since: float = math.inf
-    ask_for_slots_at: float = 0.0
-    ask_for_starts_at: float = 0.0
-    """When to ask the store for starts again, after the rate had none left or a request failed."""
-
-    def spare_slots(self, now: float, ending_count: int = 0) -> float:
-        if self.concurrency is None:
-            return math.inf if self.spacing else 0
-        is_confirmed = now < self.confirmed_at + SLOT_CONFIRM_SECONDS
-        return self.slots - self.used_slots + ending_count if is_confirmed else 0
-
-    def count_stale_starts(self, now: float) -> int:
-        return bisect_right(self.starts, now - RESERVED_START_VALID_SECONDS)
-
-    def lacks_starts(self, now: float) -> bool:
-        return bool(self.spacing) and self.count_stale_starts(now) == len(self.starts)
-
-    def is_worth_a_request(self, now: float) -> bool:
-        """Return whether asking the store now might gain the slot or start that a task lacks."""
-        if self.is_busy or now < self.ask_for_starts_at:
-            return False
-        if self.spare_slots(now) > 0:
-            return self.lacks_starts(now)
-        return self._might_gain_slot(now)
-
-    def _might_gain_slot(self, now: float) -> bool:
-        has_slot_to_confirm = self.used_slots < self.slots
-        uses_whole_limit = self.used_slots >= (self.concurrency or math.inf)
-        return has_slot_to_confirm or (not uses_whole_limit and now >= self.ask_for_slots_at)
-
-    @property
-    def is_queued_for_slot(self) -> bool:
-        return self.stored_slots == 0
-
-    @property
-    def has_unused_slots_or_starts(self) -> bool:
-        has_slots = self.is_queued_for_slot or (self.stored_slots or 0) > self.used_slots
-        return has_slots or (bool(self.starts) and self.spacing > RATE_RESERVATION_SECONDS)
-
-
 class Grants:
     """A worker's slots and starts, by limit key, and the keys that it knows to have no room."""
 
@@ -151,7 +77,7 @@ class Grants:
         self._roster = roster
         self._is_remote = is_remote
         self._idle_slot_seconds = REMOTE_IDLE_SLOT_SECONDS if is_remote else LOCAL_IDLE_SLOT_SECONDS
-        self._grants: dict[str, _Grant] = {}
+        self._grants: dict[str, Grant] = {}
         self._closed_keys: dict[str, MayStartVerdict] = {}
         self._purge_at = 0.0
         self._next_read_times: list[float] = []  # the times to read full keys again, sorted
@@ -205,7 +131,7 @@ class Grants:
 
     def track(self, key: str, now: float) -> None:
         """Start tracking the slots and starts of a limit key."""
-        self._grants[key] = _Grant(now, idle_since=now)
+        self._grants[key] = Grant(now, idle_since=now)
 
     def take(self, key: str, count: int, now: float) -> list[float]:
         """Use the slots and starts of `key` for `count` claims. Return the start times."""
@@ -364,7 +290,7 @@ class Grants:
         return None
 
     def _starts_to_reserve(
-        self, grant: _Grant, next_start: float, demand: LimitDemand, slots: int, now: float
+        self, grant: Grant, next_start: float, demand: LimitDemand, slots: int, now: float
     ) -> list[float]:
         """Return the start times to reserve under a shared rate.
 
@@ -388,7 +314,7 @@ class Grants:
         count = max(int(usable_starts), 1)
         return [max(next_start, earliest_start) + number * grant.spacing for number in range(count)]
 
-    def _give_back(self, grant: _Grant, record: LimitRecord, now: float) -> LimitWrite | None:
+    def _give_back(self, grant: Grant, record: LimitRecord, now: float) -> LimitWrite | None:
         """Return the write that gives back unused slots and starts; None if none is needed."""
         is_holder = any(each.worker_id == self._worker_id for each in record.holders)
         kept_slots = 0
@@ -403,7 +329,7 @@ class Grants:
 
     def _write(
         self,
-        grant: _Grant,
+        grant: Grant,
         record: LimitRecord,
         slots: int | None,
         now: float,

@@ -357,12 +357,12 @@ class TestATenantIsPrefetchedUnlessItsLastTaskWasSlow:
         scheduler = worker_after(durations).scheduler
         scheduler.update(NOW, 0, may_claim=True, idle_threads=1, unstarted_tasks=1)
 
-        assert bool(scheduler.reads.next_batch()) == prefetches
+        assert bool(scheduler.demand.next_batch()) == prefetches
 
     def test_in_a_group_commit(self, durations, prefetches):
         worker = worker_after(durations, is_remote=False)
 
-        assert bool(worker.scheduler.reads.begin_similar(worker.read())) == prefetches
+        assert bool(worker.scheduler.groups.begin(worker.read())) == prefetches
 
 
 def test_a_task_that_is_released_unstarted_does_not_count_as_fast():

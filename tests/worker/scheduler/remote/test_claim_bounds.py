@@ -5,8 +5,8 @@ import math
 import pytest
 
 from buquet.worker.jobs import Claim
-from buquet.worker.scheduler.limits.claim_bounds import ClaimBounds
 from buquet.worker.scheduler.load import Load
+from buquet.worker.scheduler.remote.claim_bounds import ClaimBounds
 from tests.support.helpers import World
 
 

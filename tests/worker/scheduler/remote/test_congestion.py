@@ -2,8 +2,8 @@
 
 import pytest
 
-from buquet.worker.scheduler.congestion import Congestion
 from buquet.worker.scheduler.load import Load
+from buquet.worker.scheduler.remote.congestion import Congestion
 
 FAST = [0.05] * 10
 SLOW = [2.0] * 4

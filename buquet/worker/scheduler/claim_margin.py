@@ -46,6 +46,10 @@ class ClaimMargin:
         elapsed = abs(self._load.now - self._missed_at)  # the store's clock may have been set back
         return max(self._seconds_at_last_miss - SHRINK_RATE * elapsed, 0)
 
+    def is_too_late_for(self, batch: Candidate) -> bool:
+        """Return whether a batch's first deadline would probably pass before its task starts."""
+        return batch.deadline <= self._load.now + self.seconds
+
     def note_lead_time(self, seconds: float) -> None:
         """Record the lead time of a task that can still start."""
         self._lead_times.append(seconds)

@@ -14,6 +14,7 @@ from attrs import define, field
 
 from buquet.core.model import Task
 from buquet.worker.jobs import Claim, deadline_of
+from buquet.worker.messages import Candidate
 from buquet.worker.scheduler.load import Load
 
 URGENT_WITHIN_LEASES = 2
@@ -48,6 +49,11 @@ class ClaimBounds:
         if self._is_urgent(deadline):
             room = min(room, self.max_urgent - len(self._urgent - ending_keys))
         return max(room, 0)
+
+    def has_room_to_read(self, batch: Candidate) -> bool:
+        """Return whether a batch's task could be claimed, beside the batches being read."""
+        # Only one of its tasks may be due. A read that then found no room would repeat endlessly.
+        return self.room(batch.deadline, task_count=1) > len(self._load.batches_being_read)
 
     @property
     def max_urgent(self) -> int:

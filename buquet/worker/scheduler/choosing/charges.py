@@ -1,0 +1,97 @@
+"""Charges tenants for the time in which their tasks keep other tenants waiting.
+
+`RoundRobin` keeps the accounts, and lets the tenant with the least time go first. Tasks that jump
+the queue for their deadlines bypass the round robin, so they aren't charged.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Sequence
+from statistics import median_low
+
+from attrs import define, field
+
+from buquet.core.model import Task
+from buquet.worker.jobs import Claim
+from buquet.worker.messages import Candidate
+from buquet.worker.scheduler.backlog.ready_queue import ReadyQueue
+from buquet.worker.scheduler.backlog.round_robin import RoundRobin
+from buquet.worker.scheduler.choosing.order import Order
+from buquet.worker.scheduler.estimates import Estimates
+from buquet.worker.scheduler.limits.rules import Rules
+from buquet.worker.scheduler.load import Load
+
+
+@define(eq=False)
+class Charges:
+    """Works out what a tenant's claims and attempts cost."""
+
+    _load: Load
+    _order: Order
+    _queue: ReadyQueue
+    _round_robin: RoundRobin
+    _rules: Rules
+    _estimates: Estimates
+    _last_attempt_ended_at: float = field(default=-math.inf, init=False)
+    """In monotonic seconds. It is kept only while there are tenants."""
+
+    def note_turn(self, tenant: str, tasks: Sequence[Task], *, is_old: bool) -> None:
+        """Count the tasks that a tenant is about to claim, and charge it for the requests."""
+        kind = tasks[0].kind
+        has_tenants = tenant or self._round_robin.heaps
+        if has_tenants and is_old:
+            seconds = self._estimates.request_seconds
+            self._round_robin.charge_turn(tenant, tasks[0].priority, kind, seconds)
+        self._round_robin.note_turn(tenant, kind, len(tasks))
+
+    def refund(self, tenant: str, kind: str, count: int) -> None:
+        """Stop counting tasks that a tenant hasn't claimed after all."""
+        self._round_robin.count_claims(tenant, kind, -count)
+
+    def attempt_ended(self, claim: Claim, seconds: float, other_claims: Collection[Claim]) -> None:
+        """Stop counting a claim, and charge its tenant for the attempt if it has started."""
+        has_tenants = claim.tenant or self._round_robin.heaps
+        if has_tenants and claim.started_at is not None:
+            self._round_robin.note_duration(claim.tenant, claim.kind, seconds)
+            ended_at = claim.started_at + seconds
+            if claim.is_old:
+                max_cost = self._max_cost(claim.tenant, other_claims, ended_at)
+                cost = self._cost_of_attempt(claim.kind, min(seconds, max_cost))
+                self._round_robin.charge_attempt(
+                    claim.tenant, claim.task.priority, claim.kind, cost
+                )
+            self._last_attempt_ended_at = ended_at
+        self._round_robin.count_claims(claim.tenant, claim.kind, -1)
+
+    def _max_cost(self, tenant: str, claims: Collection[Claim], now: float) -> float:
+        """Return the most thread time that a tenant can be charged for one attempt.
+
+        The limit is about twice the duration of the tasks that other tenants are running. One slow
+        task among quick tasks delays nobody. If it were charged in full, its tenant's short tasks
+        would have to wait for many rounds.
+        """
+        starts = [
+            claim.started_at
+            for claim in claims
+            if claim.tenant != tenant and claim.started_at is not None
+        ]
+        # Threads that run quick tasks are often between two tasks. If no other tenant has a task
+        # running, use the time when the last attempt ended.
+        usual_start = median_low(starts or [self._last_attempt_ended_at])
+        usual_seconds = 2 * max(now - usual_start, 0)  # on average, a running task is half done
+        return 2 * usual_seconds
+
+    def _cost_of_attempt(self, kind: str, seconds: float) -> float:
+        """Return for how long an attempt has kept other tenants waiting.
+
+        While only tasks with a rate wait, that is the time between two starts, or more if no thread
+        is free. By thread time alone, the tenant with the shortest tasks would get most starts.
+        """
+        spacing = self._rules.rate_spacing(kind)
+        if not spacing or self._queue.first(self._waits_only_for_thread):
+            return seconds
+        return spacing if self._load.free_threads > 0 else max(spacing, seconds)
+
+    def _waits_only_for_thread(self, batch: Candidate) -> bool:
+        return not self._rules.rate_spacing(batch.kind) and self._order.may_start(batch)
