@@ -1,12 +1,13 @@
 """Switches each mechanism of the scheduler off in a simulated fleet, to show what it is for.
 
 docs/internals/scheduler.md ends with the figures. To add a mechanism, add a row to `MECHANISMS`,
-and if no workload suits it, a function to `mechanisms_workloads.py`.
+and if no workload suits it, a function to `mechanisms_workloads.py` or `mechanisms_crashes.py`.
 """
 
 from __future__ import annotations
 
 import inspect
+import math
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack
 from typing import Any
@@ -18,6 +19,7 @@ from buquet.core import index
 from buquet.worker.scheduler.backlog.lanes import WAITING, LaneKey
 from buquet.worker.scheduler.backlog.table import TableRow
 from buquet.worker.scheduler.finding.pace import PollTimes
+from scripts.bench import mechanisms_crashes as crashes
 from scripts.bench import mechanisms_workloads as workloads
 from scripts.bench.figures import Beside, Figure
 from scripts.bench.mechanisms_workloads import Result, Workload
@@ -66,6 +68,21 @@ def _by_tier_and_age(_order: Any, _round_robin: Any, item: Any) -> tuple[float, 
     return item.rank, item.age
 
 
+def _begin_without_hold(begin: Any, suspects: Any, task: Any, now: float) -> None:
+    begin(suspects, task, now)
+    suspects.holds_others_until = -math.inf
+
+
+def _end_without_pause(end: Any, suspects: Any, task: Any, _now: float) -> None:
+    end(suspects, task, 0)
+
+
+def _room_as_for_a_large_batch(
+    room: Any, bounds: Any, deadline: float, task_count: int, ending: Any = ()
+) -> Any:
+    return room(bounds, deadline, max(task_count, 2), ending)
+
+
 MECHANISMS = (
     # --- finding work
     Mechanism(
@@ -83,6 +100,12 @@ MECHANISMS = (
         "the doorbell",
         workloads.quiet_queue,
         {"run.poller.Poller._read_doorbell": with_altered("_reads_doorbell", False)},
+    ),
+    Mechanism(
+        "notifications",
+        workloads.traffic_on_postgres,
+        {"scheduler.scheduler.Scheduler.entries_announced": returns(False)},
+        profile="postgres",
     ),
     Mechanism(
         "watches",
@@ -198,6 +221,18 @@ MECHANISMS = (
         {"scheduler.estimates.Estimates.prefetch_count": returns(0)},
     ),
     Mechanism(
+        "groups on SQLite",
+        workloads.backlog_of_single_tasks,
+        {"scheduler.choosing.reads.MAX_BATCHES_PER_CLAIM": 1},
+        profile="sqlite",
+    ),
+    Mechanism(
+        "groups on PostgreSQL",
+        workloads.backlog_of_single_tasks,
+        {"scheduler.choosing.reads.MAX_BATCHES_PER_CLAIM": 1},
+        profile="postgres-far",
+    ),
+    Mechanism(
         "read-ahead",
         workloads.backlog_with_near_deadlines,
         {"scheduler.choosing.read_ahead.ReadAhead.begin": returns([])},
@@ -254,6 +289,86 @@ MECHANISMS = (
         "other kinds first",
         workloads.other_type_behind_spent_rates,
         {"scheduler.choosing.order.OTHER_KINDS_FIRST_SECONDS": 0},
+    ),
+    # --- claim bounds
+    Mechanism(
+        "the bound on urgent claims",
+        crashes.exposed_deadlines,
+        {"scheduler.limits.claim_bounds.URGENT_WITHIN_LEASES": 0},
+        profile="postgres-far",
+    ),
+    Mechanism(
+        "the bound on started tasks",
+        crashes.exposed_results,
+        {"scheduler.limits.claim_bounds.ClaimBounds.allows_start": returns(True)},
+        profile="postgres-far",
+    ),
+    Mechanism(
+        "the bound on claimed tasks",
+        crashes.exposed_claims,
+        {"scheduler.limits.claim_bounds.ClaimBounds.room": _room_as_for_a_large_batch},
+        profile="postgres-far",
+    ),
+    # --- crashes
+    Mechanism(
+        "recovered tasks first",
+        crashes.crash_in_a_backlog,
+        {"messages.recovered_among": returns([])},
+    ),
+    Mechanism(
+        "the wait for retries",
+        crashes.crash_in_a_backlog,
+        {"run.crashes.MAX_RETRY_WAIT_SECONDS": 0},
+    ),
+    Mechanism(
+        "one suspect at a time",
+        crashes.exports_beside_a_culprit,
+        {"scheduler.limits.suspects.Suspects.seconds_to_wait": returns(0)},
+    ),
+    Mechanism(
+        "the hold after a suspect's start",
+        crashes.traffic_beside_quick_culprits,
+        {"scheduler.limits.suspects.Suspects.begin": _begin_without_hold},
+    ),
+    Mechanism(
+        "the pause between suspects",
+        crashes.row_of_suspects,
+        {"scheduler.limits.suspects.Suspects.end": _end_without_pause},
+    ),
+    Mechanism(
+        "the wait for once-crashed tasks",
+        crashes.suspect_beside_a_new_culprit,
+        {"scheduler.choosing.crash_waits.HOLD_SECONDS": 0},
+    ),
+    Mechanism(
+        "the head start",
+        crashes.traffic_between_crashes,
+        {"scheduler.choosing.head_start.HEAD_START_SECONDS": 0},
+    ),
+    Mechanism(
+        "renewing the head start",
+        crashes.slow_tasks_between_bursts,
+        {"scheduler.choosing.head_start.HeadStart.deadline_task_ran": skip},
+    ),
+    Mechanism(
+        "a burst's hold on once-crashed tasks",
+        crashes.quick_tasks_between_bursts,
+        {"scheduler.choosing.crash_waits.CrashWaits.hold_recovered_tasks": skip},
+    ),
+    Mechanism(
+        "room before a last attempt",
+        crashes.task_that_needs_all_memory,
+        {"scheduler.choosing.crash_waits.LONG_TASK_SECONDS": 0},
+    ),
+    Mechanism(
+        "room during a last attempt",
+        crashes.task_that_needs_all_memory,
+        {"scheduler.limits.suspects.is_on_last_attempt": returns(False)},
+    ),
+    Mechanism(
+        "running alone after four crashes",
+        crashes.culprit_during_a_fifth_attempt,
+        {"scheduler.limits.suspects.must_run_alone": returns(False)},
     ),
 )
 

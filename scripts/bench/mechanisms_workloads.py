@@ -111,6 +111,11 @@ def delayed_tasks(fleet: Fleet, settings: Settings) -> list[Result]:
     return _steady_traffic(fleet, 16, 2, settings.sized(45), delay=timedelta(seconds=10))[:1]
 
 
+def traffic_on_postgres(fleet: Fleet, settings: Settings) -> list[Result]:
+    """Four workers get a task about every second."""
+    return _steady_traffic(fleet, 4, 1, max(settings.sized(60), 10))[1:]
+
+
 def quiet_queue(fleet: Fleet, settings: Settings) -> list[Result]:
     """One worker gets a task about every minute."""
     fleet.start()
@@ -374,6 +379,20 @@ def batches_of_short_tasks(fleet: Fleet, settings: Settings) -> list[Result]:
     fleet.start()
     fleet.finish()
     return [_price(fleet, fleet.ended), Result("time", "s", fleet.engine.time - started_at)]
+
+
+def backlog_of_single_tasks(fleet: Fleet, settings: Settings) -> list[Result]:
+    """A worker runs 1,000 empty single tasks."""
+    for _ in range(settings.sized(1000)):
+        fleet.submit(0)
+    fleet.calls.clear()
+    started_at = fleet.engine.time
+    fleet.start()
+    fleet.finish()
+    return [
+        Result("time", "s", fleet.engine.time - started_at),
+        Result("writes", "a task", fleet.calls["put"] / fleet.ended),
+    ]
 
 
 def backlog_with_near_deadlines(fleet: Fleet, settings: Settings) -> list[Result]:
