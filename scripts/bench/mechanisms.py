@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import ExitStack
 from typing import Any
 
-from attrs import frozen
+from attrs import evolve, frozen
 
 from buquet import __version__
 from buquet.core import index
@@ -68,13 +68,13 @@ def _by_tier_and_age(_order: Any, _round_robin: Any, item: Any) -> tuple[float, 
     return item.rank, item.age
 
 
-def _begin_without_hold(begin: Any, suspects: Any, task: Any, now: float) -> None:
-    begin(suspects, task, now)
-    suspects.holds_others_until = -math.inf
+def _begin_without_hold(begin: Any, suspects: Any, task: Any) -> None:
+    begin(suspects, task)
+    suspects._holds_others_until = -math.inf
 
 
-def _end_without_pause(end: Any, suspects: Any, task: Any, _now: float) -> None:
-    end(suspects, task, 0)
+def _begin_as_if_not_last_attempt(begin: Any, suspects: Any, task: Any) -> None:
+    begin(suspects, evolve(task, max_retries=100))
 
 
 def _room_as_for_a_large_batch(
@@ -223,13 +223,13 @@ MECHANISMS = (
     Mechanism(
         "groups on SQLite",
         workloads.backlog_of_single_tasks,
-        {"scheduler.choosing.reads.MAX_BATCHES_PER_CLAIM": 1},
+        {"scheduler.choosing.groups.MAX_BATCHES_PER_CLAIM": 1},
         profile="sqlite",
     ),
     Mechanism(
         "groups on PostgreSQL",
         workloads.backlog_of_single_tasks,
-        {"scheduler.choosing.reads.MAX_BATCHES_PER_CLAIM": 1},
+        {"scheduler.choosing.groups.MAX_BATCHES_PER_CLAIM": 1},
         profile="postgres-far",
     ),
     Mechanism(
@@ -294,19 +294,19 @@ MECHANISMS = (
     Mechanism(
         "the bound on urgent claims",
         crashes.exposed_deadlines,
-        {"scheduler.limits.claim_bounds.URGENT_WITHIN_LEASES": 0},
+        {"scheduler.remote.claim_bounds.URGENT_WITHIN_LEASES": 0},
         profile="postgres-far",
     ),
     Mechanism(
         "the bound on started tasks",
         crashes.exposed_results,
-        {"scheduler.limits.claim_bounds.ClaimBounds.allows_start": returns(True)},
+        {"scheduler.remote.claim_bounds.ClaimBounds.allows_start": returns(True)},
         profile="postgres-far",
     ),
     Mechanism(
         "the bound on claimed tasks",
         crashes.exposed_claims,
-        {"scheduler.limits.claim_bounds.ClaimBounds.room": _room_as_for_a_large_batch},
+        {"scheduler.remote.claim_bounds.ClaimBounds.room": _room_as_for_a_large_batch},
         profile="postgres-far",
     ),
     # --- crashes
@@ -323,52 +323,52 @@ MECHANISMS = (
     Mechanism(
         "one suspect at a time",
         crashes.exports_beside_a_culprit,
-        {"scheduler.limits.suspects.Suspects.seconds_to_wait": returns(0)},
+        {"scheduler.crashes.Suspects.seconds_to_wait": returns(0)},
     ),
     Mechanism(
         "the hold after a suspect's start",
         crashes.traffic_beside_quick_culprits,
-        {"scheduler.limits.suspects.Suspects.begin": _begin_without_hold},
+        {"scheduler.crashes.Suspects.begin": _begin_without_hold},
     ),
     Mechanism(
         "the pause between suspects",
         crashes.row_of_suspects,
-        {"scheduler.limits.suspects.Suspects.end": _end_without_pause},
+        {"scheduler.crashes.Suspects.end": with_altered("_load.monotonic", 0)},
     ),
     Mechanism(
         "the wait for once-crashed tasks",
         crashes.suspect_beside_a_new_culprit,
-        {"scheduler.choosing.crash_waits.HOLD_SECONDS": 0},
+        {"scheduler.crashes.ONE_CRASH_RECHECK_SECONDS": 0},
     ),
     Mechanism(
         "the head start",
         crashes.traffic_between_crashes,
-        {"scheduler.choosing.head_start.HEAD_START_SECONDS": 0},
+        {"scheduler.crashes.HEAD_START_SECONDS": 0},
     ),
     Mechanism(
         "renewing the head start",
         crashes.slow_tasks_between_bursts,
-        {"scheduler.choosing.head_start.HeadStart.deadline_task_ran": skip},
+        {"scheduler.crashes.HeadStart.deadline_task_ran": skip},
     ),
     Mechanism(
         "a burst's hold on once-crashed tasks",
         crashes.quick_tasks_between_bursts,
-        {"scheduler.choosing.crash_waits.CrashWaits.hold_recovered_tasks": skip},
+        {"scheduler.crashes.CrashWaits.hold_recovered_tasks": skip},
     ),
     Mechanism(
         "room before a last attempt",
         crashes.task_that_needs_all_memory,
-        {"scheduler.choosing.crash_waits.LONG_TASK_SECONDS": 0},
+        {"scheduler.crashes.LONG_TASK_SECONDS": 0},
     ),
     Mechanism(
         "room during a last attempt",
         crashes.task_that_needs_all_memory,
-        {"scheduler.limits.suspects.is_on_last_attempt": returns(False)},
+        {"scheduler.crashes.Suspects.begin": _begin_as_if_not_last_attempt},
     ),
     Mechanism(
         "running alone after four crashes",
         crashes.culprit_during_a_fifth_attempt,
-        {"scheduler.limits.suspects.must_run_alone": returns(False)},
+        {"scheduler.crashes.must_run_alone": returns(False)},
     ),
 )
 

@@ -202,8 +202,8 @@ def test_deadlines_hold_with_fair(fair_fleet, test, arguments):
     test(fair_fleet, *arguments)
 
 
-def _from_the_present(begin_refill, table, now):
-    lanes, _, until = begin_refill(table, now)
+def _from_the_present(begin, refills, now):
+    lanes, _, until = begin(refills, now)
     return lanes, (now, "z"), until
 
 

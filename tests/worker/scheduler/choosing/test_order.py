@@ -6,6 +6,7 @@ from buquet.core.slots import LimitRecord
 from buquet.worker.messages import ScanKind
 from buquet.worker.scheduler.backlog import table
 from buquet.worker.scheduler.choosing.order import LOWER_PRIORITY_WAIT_SECONDS
+from buquet.worker.scheduler.remote import hints
 from tests.simulation.faults.planting import skip, with_altered
 from tests.support.planted_faults import ORDER, READS, RESERVATIONS, caught
 from tests.worker.scheduler.driver import Driver, task
@@ -60,7 +61,7 @@ def test_lower_priority_waits_for_refill_after_peer_claims_higher_ones(monkeypat
         driver.submit(priority=priority)
     driver.scan()
 
-    driver.scheduler.peer_seen("peer", " ".join(map(table._hash_entry_key, driver.index[:taken])))
+    driver.scheduler.peer_seen("peer", " ".join(map(hints._hash_entry_key, driver.index[:taken])))
 
     assert driver.order() == [*range(taken, 3)]
     assert ScanKind.REFILL in driver.scheduler.plan().scans
