@@ -70,8 +70,8 @@ from buquet.worker.execute.processes import (
 )
 from buquet.worker.execute.tracebacks import describe
 from buquet.worker.jobs import Claim
-from buquet.worker.memory import MemoryLimit
-from buquet.worker.signals import signal_handlers
+from buquet.worker.lifetime.memory import MemoryLimit
+from buquet.worker.lifetime.signals import signal_handlers
 from buquet.worker.worker import Worker, in_isolated_child, worker_parts_of
 
 

@@ -29,8 +29,8 @@ from buquet.process.exits import CLEANUP_AFTER_GRACE_SECONDS, INTERRUPTED, exit_
 from buquet.process.lifeline import STOP_AT_ONCE_MESSAGE, Lifeline
 from buquet.system import STOP_SIGNALS, WAKE_MAIN_THREAD_SIGNAL, open_signal_pipe
 from buquet.worker.execute.processes import refuse_threads_patched_by
+from buquet.worker.lifetime.signals import signal_handlers
 from buquet.worker.settings import DEFAULT_GRACE
-from buquet.worker.signals import signal_handlers
 
 logger = logging.getLogger(__name__)
 

@@ -43,10 +43,10 @@ from buquet.process.stopping import (
     SECOND_STOP_REQUEST,
     StopRequests,
 )
-from buquet.worker import health
 from buquet.worker.execute.processes import describe_exit, python_command
 from buquet.worker.jobs import HEAD_START_SECONDS
-from buquet.worker.signals import signal_handlers
+from buquet.worker.lifetime.signals import signal_handlers
+from buquet.worker.liveness import health
 
 logger = logging.getLogger(__name__)
 

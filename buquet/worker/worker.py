@@ -38,15 +38,16 @@ from buquet.store.check import check_store
 from buquet.store.s3 import S3Store
 from buquet.store.sqlite import SqliteStore
 from buquet.store.sqlite.pool import is_missing
-from buquet.worker.background import Background
 from buquet.worker.drain.drain import Drain
 from buquet.worker.execute.isolation.blueprint import WorkerParts
 from buquet.worker.execute.isolation.children import ChildPool
 from buquet.worker.execute.processes import importing, refuse_threads_patched_by
 from buquet.worker.handlers import HandlerRegistry
+from buquet.worker.lifetime.background import Background
+from buquet.worker.lifetime.run_ends import RunEnds
+from buquet.worker.lifetime.signals import signal_handlers
 from buquet.worker.report import RunReport
 from buquet.worker.run.run import Run, retry_until_available
-from buquet.worker.run_ends import RunEnds
 from buquet.worker.settings import (
     DEFAULT_GRACE,
     DEFAULT_LEASE,
@@ -55,7 +56,6 @@ from buquet.worker.settings import (
     Settings,
     selected_types,
 )
-from buquet.worker.signals import signal_handlers
 
 logger = logging.getLogger(__name__)  # users may configure it by this name
 

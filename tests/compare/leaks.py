@@ -39,7 +39,9 @@ class LeakingTasks:
     def limit(self, worker, *, restart):
         """Make a new worker stop at its limit, and call `restart` when it has."""
         if hasattr(worker.settings, "max_memory"):
-            sys.modules["buquet.worker.memory"].resident_bytes = self._resident_bytes
+            # Releases have the module in different folders.
+            memory = sys.modules[sys.modules["buquet.worker.run.run"].MemoryLimit.__module__]
+            memory.resident_bytes = self._resident_bytes
             worker.settings = evolve(worker.settings, max_memory=LIMIT_MB * 10**6)
         else:
             worker.settings = evolve(worker.settings, max_tasks=(LIMIT_MB - INITIAL_MB) // LEAK_MB)

@@ -274,7 +274,7 @@ def test_ordered_events_show_a_planted_regression(runners, tmp_path, patch, name
 
 def test_leak_shows_a_worker_that_never_stops_for_its_memory(runners, tmp_path):
     patch = (
-        "from buquet.worker.memory import MemoryLimit\n"
+        "from buquet.worker.lifetime.memory import MemoryLimit\n"
         "MemoryLimit.describe_excess = lambda self: ''\n"
     )
     plan = Plan(incidents=(LEAK,), store="sqlite", rate=0.5)

@@ -271,7 +271,9 @@ def test_suspect_runs_although_each_worker_reaches_its_memory_limit_early(fleet)
     suspect_id = submit_suspect(fleet, 0)
     backlog_ids = fleet.submit_batch([2] * 100) + fleet.submit_batch([2] * 100)
 
-    with mock.patch("buquet.worker.memory.MemoryLimit.describe_excess", return_value="too much"):
+    with mock.patch(
+        "buquet.worker.lifetime.memory.MemoryLimit.describe_excess", return_value="too much"
+    ):
         MemoryLimitedSupervisor(fleet, threads=1)
         fleet.run(330)
 

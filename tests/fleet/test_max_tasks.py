@@ -6,8 +6,8 @@ from collections import Counter
 import pytest
 from attrs import evolve
 
-from buquet.worker import memory
-from buquet.worker.memory import MEGABYTE
+from buquet.worker.lifetime import memory
+from buquet.worker.lifetime.memory import MEGABYTE
 
 GRACE = 30
 

@@ -28,7 +28,7 @@ from buquet.process.supervisor import (
     describe_exit,
 )
 from buquet.testing import FakeClock
-from buquet.worker.health import HealthFile, copy_oldest_mtime, process_health_file
+from buquet.worker.liveness.health import HealthFile, copy_oldest_mtime, process_health_file
 
 
 def supervisor(**given: object) -> tuple[Supervisor, SupervisedProcess]:

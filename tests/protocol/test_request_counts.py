@@ -264,7 +264,7 @@ def test_claiming_and_finishing_short_tasks_in_batches_takes_a_tenth_of_a_put(
     live_meter: Meter, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Those reads follow the time, not the tasks, so a busy machine would make more.
-    monkeypatch.setattr("buquet.worker.heartbeat.REMOTE_CONTROL_GAP_SECONDS", 3600)
+    monkeypatch.setattr("buquet.worker.liveness.heartbeat.REMOTE_CONTROL_GAP_SECONDS", 3600)
     total = 1000
     live_meter.queue.submit_many([("job", number) for number in range(total)])
 

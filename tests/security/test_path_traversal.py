@@ -11,7 +11,7 @@ import pytest
 
 from buquet import ConfigurationError, InvalidOptions, Queue, TaskNotFound, connect
 from buquet.core.keys import parse_entry
-from buquet.worker.health import HealthFile, copy_oldest_mtime
+from buquet.worker.liveness.health import HealthFile, copy_oldest_mtime
 from tests.support.helpers import World
 
 TRICKS = [

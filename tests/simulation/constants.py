@@ -46,7 +46,7 @@ CONSTANTS = {
     "reads": ["worker.scheduler.finding.remote_pace.DOORBELL_READS_PER_POLL"],
     "cover": ["core.doorbell.MAX_COVER_SECONDS"],
     "deadlines": ["worker.scheduler.finding.deadlines.MAX_TRACKED_ENTRIES"],
-    "local control gap": ["worker.heartbeat.LOCAL_CONTROL_GAP_SECONDS"],
+    "local control gap": ["worker.liveness.heartbeat.LOCAL_CONTROL_GAP_SECONDS"],
     "delete delay": ["store.bucket.ENTRY_DELETE_DELAY_SECONDS"],
     "long delete delay": ["worker.claim.chores.MAX_ENTRY_DELETE_DELAY_SECONDS"],
     "cancel notes": ["core.records.MAX_CANCEL_NOTES"],

@@ -3,7 +3,7 @@
 import signal
 from contextlib import ExitStack
 
-from buquet.worker.signals import signal_handlers
+from buquet.worker.lifetime.signals import signal_handlers
 
 
 def test_the_end_of_a_background_worker_leaves_the_handlers_of_the_main_thread():

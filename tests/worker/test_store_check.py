@@ -88,7 +88,7 @@ class Ailing(FaultyStore):
         worker = Worker(queue, lease=60 * SECOND, sweep_interval=None, **settings)
         worker.task("job")(lambda input: self.prefix == BATCHES or self.has_recovered.wait(30))
         task = queue.submit("job")
-        with patch("buquet.worker.heartbeat.BEATS_PER_LEASE", 300):
+        with patch("buquet.worker.liveness.heartbeat.BEATS_PER_LEASE", 300):
             worker.run(burst=True)
         assert self.has_recovered.is_set()
         assert queue.get(task.id).status == "completed"

@@ -362,7 +362,7 @@ class Beats:
 
     def run(self) -> None:
         self._run.heartbeat._woken = self
-        with mock.patch("buquet.worker.heartbeat.REMOTE_CONTROL_GAP_SECONDS", math.inf):
+        with mock.patch("buquet.worker.liveness.heartbeat.REMOTE_CONTROL_GAP_SECONDS", math.inf):
             self._run.heartbeat.read_control_now()  # no further read is due between beats
             self._run.heartbeat.run(self._run.claims)
 

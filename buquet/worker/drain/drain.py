@@ -34,11 +34,11 @@ from buquet.worker.drain.claims import DrainClaims
 from buquet.worker.execute.runner import Runner
 from buquet.worker.execute.watchdog import Watchdog
 from buquet.worker.handlers import HandlerRegistry, warn_of_unhandled
-from buquet.worker.heartbeat import Heartbeat
 from buquet.worker.jobs import Lease, note_cancel_requests
 from buquet.worker.just_submitted import JustSubmitted
+from buquet.worker.liveness.heartbeat import Heartbeat
+from buquet.worker.liveness.registration import Registration, first_record
 from buquet.worker.messages import LIMIT_REASONS, MayStartVerdict, WaitReason, paused_until
-from buquet.worker.registration import Registration, first_record
 from buquet.worker.report import RunReport
 from buquet.worker.settings import Settings
 

@@ -14,7 +14,7 @@ from buquet.client.queue import Queue
 from buquet.core.keys import batch_id_of_task
 from buquet.errors import BuquetError
 from buquet.worker.claim.claimed_batch import ClaimContext
-from buquet.worker.registration import Registration
+from buquet.worker.liveness.registration import Registration
 from buquet.worker.report import RunReport
 from buquet.worker.run.outlook import Outlook
 from buquet.worker.run.poller import Poller

@@ -23,8 +23,8 @@ from buquet.system import MAX_MAIN_THREAD_WAIT_SECONDS
 from buquet.worker.claim.claims import Claims
 from buquet.worker.dispatcher import Dispatcher
 from buquet.worker.handlers import warn_of_unhandled
-from buquet.worker.health import HealthFile
 from buquet.worker.just_submitted import JustSubmitted
+from buquet.worker.liveness.health import HealthFile
 from buquet.worker.messages import BACKGROUND_SCANS, PageRequest, PollPlan, ScanKind
 
 logger = logging.getLogger("buquet.worker.poller")  # users filter their logs by this name

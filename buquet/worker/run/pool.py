@@ -26,7 +26,6 @@ from buquet.worker.execute.processes import exit_if_forked
 from buquet.worker.execute.runner import Runner
 from buquet.worker.execute.tracebacks import exc_info
 from buquet.worker.execute.watchdog import TimedAttempt, TimedCall, Watchdog
-from buquet.worker.heartbeat import Heartbeat
 from buquet.worker.jobs import (
     Claim,
     Outcome,
@@ -35,7 +34,8 @@ from buquet.worker.jobs import (
     must_run_alone,
     released,
 )
-from buquet.worker.memory import MemoryLimit
+from buquet.worker.lifetime.memory import MemoryLimit
+from buquet.worker.liveness.heartbeat import Heartbeat
 from buquet.worker.messages import Candidate, WaitReason
 from buquet.worker.run.threads import Group, Threads
 from buquet.worker.settings import Settings

@@ -16,8 +16,8 @@ from buquet.events.hooks import HookCall
 from buquet.worker.claim.claims import Claims
 from buquet.worker.dispatcher import Dispatcher
 from buquet.worker.execute.isolation.children import ChildPool
-from buquet.worker.heartbeat import Heartbeat
 from buquet.worker.jobs import stopped
+from buquet.worker.liveness.heartbeat import Heartbeat
 from buquet.worker.run.hook_threads import HookThreads
 from buquet.worker.run.pool import Pool
 from buquet.worker.run.threads import Group, Threads

@@ -172,7 +172,7 @@ def test_a_worker_exits_after_max_tasks(command: Cli, queue: Queue, worker_modul
 
 @pytest.mark.parametrize("has_psutil", [True, False])
 def test_max_memory_needs_proc_or_psutil(command, queue, worker_module, monkeypatch, has_psutil):
-    monkeypatch.setattr("buquet.worker.memory.STATUS_PATH", "missing")
+    monkeypatch.setattr("buquet.worker.lifetime.memory.STATUS_PATH", "missing")
     if not has_psutil:
         monkeypatch.setitem(sys.modules, "psutil", None)
     task = queue.submit("good", 1)

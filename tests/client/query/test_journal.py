@@ -24,7 +24,7 @@ from buquet.client.query.candidates import SMALL_BUCKET_PAGES
 from buquet.client.report import report_on
 from buquet.core import keys
 from buquet.store import journal, walk
-from buquet.worker.registration import first_record
+from buquet.worker.liveness.registration import first_record
 from tests.dashboard.browser import ids_on, open_page
 from tests.support.bucket import Bucket, assert_same_tasks
 from tests.support.helpers import PAGE, shrink_pages

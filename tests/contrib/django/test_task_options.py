@@ -119,7 +119,7 @@ def test_the_context_reports_progress_and_sees_a_cancel(deploy: Deploy) -> None:
     result = jobs.export.enqueue()
 
     # Frequent heartbeats publish the progress. A short lease would lapse on a busy machine.
-    with patch("buquet.worker.heartbeat.BEATS_PER_LEASE", 600):
+    with patch("buquet.worker.liveness.heartbeat.BEATS_PER_LEASE", 600):
         make_worker(lease=timedelta(seconds=60)).run(burst=True)
 
     stored = get_queue().get(result.id)

@@ -269,16 +269,21 @@ add(
 add(
     "outage",
     "a worker that was away takes its peers for dead",
-    "worker.heartbeat.Heartbeat.extension_end",
+    "worker.liveness.heartbeat.Heartbeat.extension_end",
     returns(EPOCH),
 )
 add(
     "recovery",
     "each late heartbeat extends every lapsed lease",
-    "worker.heartbeat.Heartbeat._count_beat",
+    "worker.liveness.heartbeat.Heartbeat._count_beat",
     skip,
 )
-add("outage", "one heartbeat ends all extensions", "worker.heartbeat.MAX_EXTENDING_BEATS", 1)
+add(
+    "outage",
+    "one heartbeat ends all extensions",
+    "worker.liveness.heartbeat.MAX_EXTENDING_BEATS",
+    1,
+)
 add(
     "outage",
     "a sweeper takes a worker for dead at first sight",

@@ -21,7 +21,7 @@ from typing import Any
 
 from attrs import frozen
 
-from buquet.worker.signals import NO_SIGPIPE
+from buquet.worker.lifetime.signals import NO_SIGPIPE
 
 MAX_SOCKET_WAIT_SECONDS = 0.1
 """The longest wait for the socket. Between waits, each end checks its timeouts and state."""

@@ -24,10 +24,10 @@ from buquet.store.abilities import abilities_of
 from buquet.store.heartbeats import as_heartbeat
 from buquet.worker.claim.claims import Claims
 from buquet.worker.jobs import BEATS_PER_LEASE, Claim, Lease
+from buquet.worker.liveness.vital_signs import VitalSigns
 from buquet.worker.messages import SchedulerStatus
-from buquet.worker.vital_signs import VitalSigns
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("buquet.worker.heartbeat")  # users filter their logs by this name
 
 ENDED_HISTORY_MINUTES = 60
 """For how many past minutes the worker's record counts the tasks that ended."""

@@ -21,7 +21,7 @@ from buquet.ledger.worker_records import host_name
 from buquet.version import VERSION
 from buquet.worker.execute.processes import exit_if_forked
 from buquet.worker.handlers import HandlerRegistry
-from buquet.worker.heartbeat import Heartbeat
+from buquet.worker.liveness.heartbeat import Heartbeat
 from buquet.worker.report import RunReport
 from buquet.worker.settings import Settings
 
