@@ -22,7 +22,7 @@ from buquet.worker.scheduler.load import Load
 
 @define(eq=False)
 class Bursts:
-    """The rules that apply only to a burst."""
+    """The rules for bursts. Other workers report the same events, without effect."""
 
     _load: Load
     _table: Table

@@ -193,6 +193,7 @@ class CrashWaits:
         return self._seconds_until_turn(task) > 0 or self._needs_room(task)
 
     def _seconds_until_turn(self, task: Task) -> float:
+        """Return how long a task waits for the running suspect or the head start; else 0."""
         now = self._load.monotonic
         suspects = self.suspects
         if is_suspect(task):
@@ -211,6 +212,7 @@ class CrashWaits:
         return 0
 
     def _seconds_for_others(self, suspect: Task) -> float:
+        """Return how long a suspect lets other tasks go first, although no suspect is running."""
         if not self._can_spare(suspect, DEADLINE_RISK_MARGIN_SECONDS):
             return 0
         # A task that has been through one crash may be a culprit too.
@@ -265,5 +267,6 @@ def _seconds_until(moment: float, now: float) -> float:
     """Return how long to wait for a moment before checking again; 0 if it has passed."""
     if moment <= now:
         return 0
-    # A tiny wait would be lost when it is added to a timestamp, and threads would spin.
+    # A tiny wait would be lost when it is added to a timestamp, and threads would spin. A long one
+    # would miss that the reason for it has ended early.
     return min(max(moment - now, MIN_RECHECK_SECONDS), HOLD_SECONDS)

@@ -103,12 +103,13 @@ class ReadyQueue:
         return urgent_batch if self._may_jump(urgent_batch, oldest_batch) else oldest_batch
 
     def _oldest(self, may_start: MayStart) -> HeapItem | None:
-        """Return the item that goes first, unless a batch at risk passes it."""
+        """Return the first item by priority, tenant and age. A batch at risk may still pass it."""
         item = _first_startable(self._heaps_by_age, may_start)
         if self._round_robin.heaps:
             item = self._round_robin.first(may_start, item)
         if not self._demoted_heaps:
             return item
+        # A demoted batch goes last only within its priority, so it may still be first.
         demoted_item = _first_startable(self._demoted_heaps, may_start)
         return min(filter(None, (item, demoted_item)), default=None)
 
@@ -131,6 +132,7 @@ class ReadyQueue:
             yield from (it.candidate for it in islice(self._in_order(heap), count // len(tenants)))
 
     def _in_order(self, heap: list[HeapItem]) -> Iterator[HeapItem]:
+        """Yield a heap's items that are still queued, in order, and leave the heap unchanged."""
         remaining = heap.copy()
         while remaining:
             item = heappop(remaining)
@@ -241,11 +243,13 @@ class ReadyQueue:
         return DEADLINE_RISK_MARGIN_SECONDS + 2 * max(self._pool_wait, self._limit_waits[limit])
 
     def _note_at_risk(self, candidate: Candidate) -> None:
+        """Put a candidate's deadline at risk, and with it all earlier ones of its priority."""
         priority = candidate.entry.priority
         if candidate.deadline > self._latest_deadline_at_risk.get(priority, 0):
             self._latest_deadline_at_risk[priority] = candidate.deadline
 
     def _note_if_safe(self, candidate: Candidate, now: float) -> None:
+        """Keep each priority's earliest deadline that isn't at risk, for `assess_arrival`."""
         priority = candidate.entry.priority
         is_earliest = candidate.deadline < self._earliest_safe_deadline.get(priority, math.inf)
         if is_earliest and not self._is_at_risk(candidate, now):
@@ -269,12 +273,14 @@ class ReadyQueue:
             # minute.
             chance = crc32(f"{entry.batch_id}{self._salt}".encode()) * (self._salt | 1) % 997 / 997
             age = age // 60 + chance
+            # A peer's deadline counts as twice as far away, so that its owner gets there first.
             deferral = 0 if tier == OVERTAKEN else deadline - now + DEADLINE_RISK_MARGIN_SECONDS
             deadline += chance * DEADLINE_RISK_MARGIN_SECONDS + deferral
         if candidate.is_recovered:
             tier = OVERTAKEN
             age = 0
         item = HeapItem(-entry.priority, tier, age, entry.position, push_id, candidate)
+        # A batch with a late task may have others that can run, so it joins both lanes.
         if candidate.deadline <= now:
             heappush(self._heaps_by_age.setdefault(LATE, []), item)
         if lane is LATE:
@@ -310,6 +316,7 @@ class ReadyQueue:
         return candidates
 
     def _ownership_tier(self, candidate: Candidate, now: float) -> int:
+        """Return a batch's tier: see `tiers.py`. Within a priority, it counts before age."""
         entry = candidate.entry
         if candidate.contended_until > now:
             return CONTENDED
@@ -386,6 +393,10 @@ def _is_same_backlog(urgent_batch: Candidate, oldest_batch: Candidate, now: floa
 
 
 def _first_startable(heaps: _Heaps, may_start: MayStart) -> HeapItem | None:
+    """Return the best of the lanes' first items that may start.
+
+    A lane's batches wait for the same things, so if its first may not start, none may.
+    """
     best_item = None
     for lane, heap in heaps.items():
         if lane is LATE:

@@ -140,6 +140,7 @@ class RoundRobin:
         return place._replace(claims=0) if place.has_lone_claim else place
 
     def _sort_key(self, place: _Place) -> tuple[int, int, bool, _Place]:
+        """Order tenants by priority, fewest claims, whether they are new, and then thread time."""
         new_tenants_go_first = self._new_tenants_in_a_row < MAX_NEW_TENANTS_IN_A_ROW
         goes_second = place.is_new != new_tenants_go_first
         return place.negated_priority, place.claims, goes_second, place
@@ -167,6 +168,7 @@ class RoundRobin:
         return [line[0].item.candidate for line in self._lines.values()]
 
     def _place_of(self, item: HeapItem) -> _Place:
+        """Return the present sort key of a tenant whose next batch is `item`."""
         standing = self._standings[item.candidate.tenant]
         runtime = self._runtime(item.candidate.tenant, -item.negated_priority, item.candidate.kind)
         order = self._order_among_new_tenants(item) if standing.is_new else (runtime,)
@@ -174,6 +176,7 @@ class RoundRobin:
         return _Place(item.negated_priority, claims, standing.is_new, order, item)
 
     def _runtime(self, tenant: str, priority: int, kind: str) -> float:
+        """Return a tenant's thread time for a kind. One without any is level with the others."""
         runtimes = self._standings[tenant].virtual_runtimes
         return runtimes.get((priority, kind), self._virtual_times.get(priority, 0.0))
 

@@ -175,6 +175,7 @@ class Table:
         return row
 
     def _enqueue(self, row: TableRow, now: float) -> None:
+        """Put a row in the ready queue, or set an alarm for the time at which it is ready."""
         if row.ready_at <= now:
             self._queue.push(row.candidate, row.lane, now)
         elif row.ready_at < math.inf:
@@ -363,6 +364,7 @@ class Table:
         return [row for row in rows if row.candidate.entry.key in self.rows]
 
     def _cut(self, lane: Lane, candidate: Candidate, tenant: str) -> None:
+        """Remove a candidate from memory, and note where its lane has to be listed again."""
         entry = candidate.entry
         self.remove(entry.key)
         lane.add_cut(tenant, entry.position, max_cuts=MAX_CANDIDATES)

@@ -81,6 +81,7 @@ class LimitRequests:
             self._table.reclassify(key, self._load.now)
 
     def _demand_under_limit(self, request: LimitRequest) -> LimitDemand:
+        """Return how many tasks want room under a limit key, and how many have a thread."""
         tasks = request.tasks + self._table.count_queued(request.key) if request.tasks else 1
         tasks = int(min(tasks, self._rules.verdict(request.kind).room or 1))
         startable_tasks = min(max(self._load.free_threads, 0) + 1, tasks)

@@ -98,6 +98,7 @@ class OldTaskQuota:
         return quarter
 
     def _thread_use(self, kind: str, priority: int) -> _ThreadUse:
+        """Count the threads that old tasks of a kind and priority share, and those they use."""
         use = _ThreadUse(self._load.threads)
         use.unstarted_old_tasks = len(self._old_read_keys) + self._reserved_old_tasks
         for claim in self._load.claims:

@@ -159,9 +159,10 @@ class Order:
         return self._awaits_higher_priority(priority)
 
     def preempts(self, rival: Candidate, key: str, ending_claims: Collection[Claim]) -> bool:
-        """Return whether `rival` goes before the batch at `key`, whose results are being written.
+        """Return whether the write of results to the batch at `key` must not claim more of it.
 
-        A batch that is queued only to expire its tasks does not.
+        `rival` is the result of `first`, so it goes first unless it is that same batch. But `first`
+        may also return a batch that can't start, only so that its late tasks are expired.
         """
         if rival.entry.key == key or self._table.is_late(rival.entry.key):
             return False

@@ -64,7 +64,7 @@ class ReadAhead:
         if all(map(self._rules.needs_free_thread, claimed)):  # the next tasks probably do too
             return []
         first = self._order.first()
-        if self._is_reading or first is None or not self._is_quick(first):
+        if self._is_reading or first is None or not self._is_worth_a_copy(first):
             return []
         if self._uses_until_read > 0 and self._copy_of(first):
             return []
@@ -77,7 +77,7 @@ class ReadAhead:
         for key, batch in upcoming.items():
             if copy := self._copy_of(batch):
                 copies[key] = copy
-            elif self._is_quick(batch):
+            elif self._is_worth_a_copy(batch):
                 copies[key] = _Copy(batch, expires_at)
                 unread.append(batch)
         self._copies = copies
@@ -122,26 +122,31 @@ class ReadAhead:
         return copies
 
     def _may_use_copies(self) -> bool:
+        """Return whether there are copies, and no slower batch is being read."""
         # Claims from copies would take the threads that a slower batch needs after its read.
         being_read = self._load.batches_being_read.values()
-        return bool(self._copies) and all(map(self._is_quick, being_read))
+        return bool(self._copies) and all(map(self._is_worth_a_copy, being_read))
 
-    def _is_quick(self, batch: Candidate) -> bool:
-        """Return whether a batch's task could be prefetched even behind all urgent claims."""
+    def _is_worth_a_copy(self, batch: Candidate) -> bool:
+        """Return whether a batch is a quick single task that could be claimed in a group."""
+        # The task will wait for a thread, at worst behind all other claims within the bound.
         is_short = self._estimates.prefetch_count(batch.kind) >= self._bounds.max_urgent
         if not is_short or batch.limit or not self._order.allows_prefetch(batch):
             return False
+        # Copies are claimed as a group. A copy is wasted if its task expires or a peer claims it.
         return self._groups.admits(batch) and not self._risky_reads.would_waste_copy(batch)
 
     def _copy_of(self, batch: Candidate) -> _Copy | None:
+        """Return a batch's copy, even if its read is unfinished; None if it is too old to use."""
         copy = self._copies.get(batch.entry.key)
         # Any other read or write of the batch gives it a new candidate.
         is_current = copy and copy.candidate is batch and self._load.monotonic < copy.expires_at
         return copy if is_current else None
 
     def _usable_copy(self, batch: Candidate) -> Loaded | None:
+        """Return the contents of a batch's copy, if its task may be claimed from that now."""
         copy = self._copy_of(batch)
-        if not (copy and copy.loaded and self._is_quick(batch)):
+        if not (copy and copy.loaded and self._is_worth_a_copy(batch)):
             return None
         if self._order.is_reading_higher_priority(batch.entry.priority):
             return None

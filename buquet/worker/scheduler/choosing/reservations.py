@@ -145,7 +145,10 @@ class Reservations:
         return bool(reservation.limit) and has_lapsed
 
     def attempt_ended(self, claim: Claim, seconds: float, other_claims: Collection[Claim]) -> None:
-        """Record that an attempt is over or won't start. After a suspect, others may start."""
+        """Record that an attempt is over after `seconds`, or won't start.
+
+        `other_claims` are the worker's remaining claims, which show how long other tasks take.
+        """
         self._crash_waits.attempt_ended(claim, seconds)
         self._quota.count_time(seconds, is_old=claim.is_old)
         self._charges.attempt_ended(claim, seconds, other_claims)

@@ -63,9 +63,9 @@ class Deadlines:
         """Track the deadline of an entry, unless it is tracked already."""
         if listed.entry.key in self._entries:
             return
-        read_at = deadline - READ_BEFORE_DEADLINE_SECONDS
-        self._entries[listed.entry.key] = _TrackedEntry(listed, read_at)
-        self.next_expiry_at = min(self.next_expiry_at, read_at)
+        deadline -= READ_BEFORE_DEADLINE_SECONDS
+        self._entries[listed.entry.key] = _TrackedEntry(listed, deadline)
+        self.next_expiry_at = min(self.next_expiry_at, deadline)
         self._roster.note_use()
         if len(self._entries) > 2 * MAX_TRACKED_ENTRIES:
             self._forget_distant_deadlines()
@@ -139,6 +139,7 @@ class Deadlines:
         return self._roster.expiry_rank(tracked_entry.listed.entry), tracked_entry.deadline
 
     def _read_at(self, tracked_entry: _TrackedEntry) -> float:
+        """Return this worker's turn to expire a batch; infinite if it is too far down the line."""
         place = self._roster.expiry_rank(tracked_entry.listed.entry)
         wait = place / MAX_EXPIRING_WORKERS * 2 * self._poll_max
         return tracked_entry.deadline + wait if place < MAX_EXPIRING_WORKERS else math.inf

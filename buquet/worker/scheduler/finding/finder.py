@@ -59,15 +59,20 @@ class Finder:
     def page_listed(
         self, kind: ScanKind, page: Sequence[Listed], look_back_in: float = math.inf
     ) -> PageResult:
-        """Add a page of listed keys to the table.
+        """Add a page of listed keys to the table, and track their deadlines.
 
-        Also plan a scan of the whole index (a look-back) within `look_back_in` seconds.
+        If the page shows tasks that wait for dependencies, those need a periodic check, which only
+        a scan of the whole index starts. The caller asks for one within `look_back_in` seconds.
+
+        Returns:
+            The next page to list, the types to warn about, and when to wake the expiry thread.
         """
         self._scans.ensure_look_back_by(self._load.now + look_back_in)
         if kind is ScanKind.PEEK:
             listed_entries = self._peeks.merge(page, self._load.now)
             next_page = self._peeks.next_page
         else:
+            # Until `merge` advances the scan, this is the request that has returned `page`.
             request = self._scans.next_page(kind) if self._sweeps else None
             if request:
                 self._deadlines.remove_unlisted(request, page)
@@ -75,6 +80,7 @@ class Finder:
             next_page = self._scans.next_page(kind)
         for listed in listed_entries:
             entry = listed.entry
+            # A dropped entry is stale, and is listed only until it is deleted.
             if entry.expires is not None and entry.key not in self._table.dropped_until:
                 self._note_deadline(listed, entry.expires)
         types = {
@@ -87,6 +93,7 @@ class Finder:
         )
 
     def _note_deadline(self, listed: ListedEntry, deadline: float) -> None:
+        """Track a deadline for the expiry thread or, if there is none, plan a poll after it."""
         if self._sweeps:
             self._deadlines.add(listed, deadline)
         elif deadline > self._load.now:  # a poll has to find the task late
@@ -125,6 +132,7 @@ class Finder:
         self._remove_overdue()
 
     def _remove_overdue(self) -> None:
+        """Forget the deadlines and the candidates that are now left to a catch-up."""
         self._deadlines.remove_overdue(self._overdue)
         for key, row in tuple(self._table.rows.items()):
             is_late = row.candidate.deadline <= self._load.now  # a read may have shown otherwise

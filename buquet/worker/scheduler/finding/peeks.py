@@ -89,6 +89,7 @@ class Peeks:
         return self.begun_at + CLOCK_ERROR_SECONDS
 
     def _advance(self, page: Sequence[Listed]) -> None:
+        """Plan the page after a full one, skipping the keys that lie outside the peek's range."""
         request = self._page_after(page[-1].key, PAGE)
         if request and skips_through_long_shards(page, request.after):
             request = request._replace(limit=SHORT_PAGE_KEYS)
@@ -103,6 +104,7 @@ class Peeks:
         return PageRequest(after, limit, due_between=(self._since, self._until))
 
     def _queue_new_entries(self, now: float) -> list[ListedEntry]:
+        """Queue the entries that neither the table nor the last peek has, oldest first."""
         new_entries = []
         for key, listed in self._listed_by_key.items():
             if key in self._last_keys or key in self._table.rows:

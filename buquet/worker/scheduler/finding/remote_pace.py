@@ -145,6 +145,7 @@ class RemotePace(Pace):
     def _next_turn_to_poll(
         self, position: FleetPosition, last_at: float, pause: float, max_pause: float
     ) -> float:
+        """Return the turn that follows a pause. With `poll_min`, workers take no turns."""
         if self._poll_min is None:
             return position.next_turn_to_poll(last_at, pause, max_pause)
         return last_at + max(min(pause, max_pause), self._poll_min)

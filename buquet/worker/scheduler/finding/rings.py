@@ -3,9 +3,12 @@
 The doorbell is an object that producers overwrite ("ring") to announce new tasks. Reading it costs
 a twelfth of a listing, so an idle worker can check for work often.
 
-On a busy queue, a ring also announces ("covers") the tasks of the next few seconds, so the worker
-must poll again when that period ends. It doesn't poll after every ring there, because all workers
-would then poll at the same time.
+When rings come quickly, each also announces ("covers") the tasks of the next few seconds, and
+producers don't ring for those. So each reading asks for a poll until one has begun after the cover.
+Once the queue is busy, readings ask for no polls, because all workers would poll at the same time.
+`RemotePace` makes them take turns instead.
+
+On SQLite, a reading is the store's revision, and has no ring. Any change then asks for a poll.
 """
 
 from __future__ import annotations
@@ -18,9 +21,10 @@ from buquet.core.doorbell import BUSY_RING_GAP_SECONDS, Ring
 from buquet.ledger.doorbell import DoorbellReading
 
 RINGING_UNTIL_BUSY_SECONDS = 4.0
-"""After the doorbell has been rung without a break for this long, the queue counts as busy. A
-further ring then triggers no extra poll. The workers poll in turns by then, and producers that
-can't read the doorbell ring it every second."""
+"""Once rings cover this many seconds without a break, the queue counts as busy. That includes the
+last ring's future cover, which is long only after much traffic. A further ring then triggers no
+extra poll, because the workers poll in turns by then. Producers that can't read the doorbell would
+otherwise make them all poll every second."""
 
 
 @define(eq=False)
@@ -63,12 +67,13 @@ class Rings:
         is_new = reading.version != self._version
         self._version = reading.version
         self.needs_peek |= is_new
-        if (ring := reading.ring) is None:
+        if (ring := reading.ring) is None:  # SQLite's revision
             self.needs_poll |= is_new
             return
         is_after_lull = ring.at >= self._ring.until + BUSY_RING_GAP_SECONDS
         if is_after_lull and not may_have_missed_rings:
             self._busy_since = math.inf  # or the first task after a lull would wait for a turn
+        # The previous ring may cover entries that were written after the last poll began.
         is_unlisted = polled_at < self.covered_until
         is_covered = ring.cover and now < ring.until + BUSY_RING_GAP_SECONDS
         self._busy_since = min(self._busy_since, ring.at) if is_covered else math.inf

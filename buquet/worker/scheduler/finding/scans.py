@@ -289,6 +289,7 @@ class Scans:
         return entry.due <= now + self._poll_max and len(self._table.rows) <= 2 * PAGE
 
     def _advance_to_next_page(self, scan: _Scan, page: Sequence[Listed]) -> None:
+        """Set where a scan continues, or end it. A refill ends once its lanes are full again."""
         if scan.lanes and WAITING not in scan.lanes:  # that lane spans the whole index
             cuts = (self._table.lanes[name].refill_end or scan.until for name in scan.lanes)
             scan.until = min(scan.until, max(cuts))

@@ -52,7 +52,8 @@ class Grant:
     slots_refused_since: float = math.inf
     ask_for_slots_at: float = 0.0
     ask_for_starts_at: float = 0.0
-    """When to ask the store for starts again, after the rate had none left or a request failed."""
+    """When to ask the store for starts again, after the rate had none left. A failed request sets
+    it too, since no request for slots is made before this time either."""
 
     def spare_slots(self, now: float, ending_count: int = 0) -> float:
         """Return how many more claims the slots allow, once `ending_count` claims have ended."""
@@ -78,6 +79,7 @@ class Grant:
         return self._might_gain_slot(now)
 
     def _might_gain_slot(self, now: float) -> bool:
+        """Return whether the worker has an unconfirmed slot, or it is time to ask for another."""
         has_slot_to_confirm = self.used_slots < self.slots
         uses_whole_limit = self.used_slots >= (self.concurrency or math.inf)
         return has_slot_to_confirm or (not uses_whole_limit and now >= self.ask_for_slots_at)

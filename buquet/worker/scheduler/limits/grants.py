@@ -164,6 +164,7 @@ class Grants:
         self._close(key, WaitReason.SHARED_RATE, ask_at, now)
 
     def _close(self, key: str, reason: WaitReason, until: float, now: float) -> None:
+        """Remember that a limit key has no room until a time, if that is more than moments away."""
         if until > now + RATE_RESERVATION_SECONDS:
             self._closed_keys[key] = MayStartVerdict(reason, until, is_long_wait=True)
 
@@ -335,6 +336,7 @@ class Grants:
         now: float,
         starts: Sequence[float] = (),
     ) -> LimitWrite:
+        """Return the write that gives this worker `slots` in a record; None removes the worker."""
         # Record the slots before the write. Every later heartbeat then renews them, and the lease
         # of any earlier heartbeat ends before `until`.
         if slots is not None:
@@ -362,14 +364,14 @@ class Grants:
         grant = self._grants[request.key]
         grant.is_busy = False
         grant.seen_at = now
-        if request.limit is None:
-            grant.idle_since = now
+        if request.limit is None:  # it was a request to give back
+            grant.idle_since = now  # if it failed, the next try waits for another idle period
             grant.unused_start = 0.0
             if not (grant.used_slots or grant.slots):
                 # Heartbeats stop renewing the key, so its slots lapse even if the write failed.
                 grant.stored_slots = None
         elif pause:
-            grant.ask_for_starts_at = now + pause
+            grant.ask_for_starts_at = now + pause  # this holds back requests for slots too
 
     # --- give back
 

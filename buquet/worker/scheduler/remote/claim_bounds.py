@@ -41,7 +41,10 @@ class ClaimBounds:
     _started_single: set[tuple[str, int]] = field(factory=set, init=False)
 
     def room(self, deadline: float, task_count: int, ending: Collection[Claim] = ()) -> float:
-        """Return how many of a batch's tasks may be claimed, in a write that ends other claims."""
+        """Return how many of `task_count` due tasks in one batch the bounds allow a write to claim.
+
+        The `ending` claims end with the same write, so their room counts as free.
+        """
         ending_keys = _keys(claim.task for claim in ending)
         room = math.inf
         if task_count == 1:

@@ -118,6 +118,7 @@ class Congestion:
             self._adjust_window(seconds)
 
     def _update_baseline(self, latency: float) -> None:
+        """Add a latency, and drop those that are too old or can no longer become the best."""
         best_latencies = self._best_latencies
         while best_latencies and best_latencies[-1].seconds >= latency:
             best_latencies.pop()
