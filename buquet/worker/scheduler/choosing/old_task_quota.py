@@ -117,7 +117,11 @@ class OldTaskQuota:
     # --- events
 
     def count_starts(self, tasks: int, choice: Choice) -> None:
-        """Count tasks that are about to start."""
+        """Count tasks that are about to start. A start that hasn't jumped repays three jumps.
+
+        Jumps aren't counted while a start is owed. Otherwise the debt would grow without bound
+        while old tasks have all their threads, and urgent tasks would have to repay it later.
+        """
         if not choice.has_jumped:
             self._jumps = max(self._jumps - URGENT_PER_OLD * tasks, 0)
         elif self._jumps < URGENT_PER_OLD:

@@ -153,4 +153,4 @@ class Selector:
         if not self._quota.shares_threads(urgent_batch, task.kind, request.limit):
             return chosen_tasks
         room = self._quota.claimable_old_tasks(task.kind, task.priority)
-        return chosen_tasks[: max(room, 1)]
+        return chosen_tasks[: max(room, 1)]  # the order has already given this batch a turn

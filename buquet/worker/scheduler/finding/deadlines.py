@@ -102,7 +102,7 @@ class Deadlines:
 
         Each is returned again later, unless `set_next_deadline` is called for it.
         """
-        if pause := self._congestion.expiry_pause:
+        if pause := self._congestion.expiry_pause:  # what is left of a pause during an overload
             self.next_expiry_at = now + pause
         if now < self.next_expiry_at:
             return []

@@ -290,9 +290,11 @@ class Scans:
 
     def _advance_to_next_page(self, scan: _Scan, page: Sequence[Listed]) -> None:
         """Set where a scan continues, or end it. A refill ends once its lanes are full again."""
-        if scan.lanes and WAITING not in scan.lanes:  # that lane spans the whole index
-            cuts = (self._table.lanes[name].refill_end or scan.until for name in scan.lanes)
-            scan.until = min(scan.until, max(cuts))
+        # A lane that has been truncated again needs nothing beyond its new cut (`refill_end`). But
+        # `WAITING` keeps the entries that can start soonest, wherever they are in the index.
+        if scan.lanes and WAITING not in scan.lanes:
+            ends = (self._table.lanes[name].refill_end or scan.until for name in scan.lanes)
+            scan.until = min(scan.until, max(ends))
         if len(page) < scan.limit:
             scan.after = None
             return
@@ -304,8 +306,10 @@ class Scans:
         scan = self._active.pop(kind)
         table = self._table
         table.remove_unlisted(scan.unseen_keys, scan.until)
+        # The lanes' task counts predict the wait for a deadline. A refill sees only part of a lane.
         if kind is not ScanKind.REFILL:
             table.update_lane_task_counts(scan.tasks, is_whole=scan.is_whole)
+        # A whole scan is as good as a refill, for each lane that fits in memory.
         table.refills.end(scan.lanes, is_whole=scan.is_whole)
         if scan.is_whole:
             self._whole_scan_size = scan.key_count

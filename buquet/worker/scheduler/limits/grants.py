@@ -95,7 +95,8 @@ class Grants:
     ) -> MayStartVerdict:
         """Return whether a task may start under a limit key, and if not, why.
 
-        It also may if the worker has no room yet, but can ask the store for some.
+        It also may if the worker has no room yet, but can ask the store for some. The verdict then
+        has neither a reason nor room.
 
         `ending_count` claims are about to free their slots. Other threads are reading `read_count`
         batches of the key, and each will need room for a task before this one gets any.
@@ -112,6 +113,8 @@ class Grants:
         requestable_room = 1 if grant.is_worth_a_request(now) else 0
         if room + requestable_room > read_count:
             return MayStartVerdict(room=max(room - read_count, 0))
+        # A task needs both a start and a slot, so a wait for the next start or request comes first.
+        # If `slot_at` is infinite, it waits for one of this worker's tasks or requests to end.
         has_future_start = reached_starts < len(grant.starts)
         start_at = grant.starts[reached_starts] if has_future_start else grant.ask_for_starts_at
         slot_at = grant.ask_for_slots_at if grant.ask_for_slots_at > now else math.inf
