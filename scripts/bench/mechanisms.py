@@ -70,7 +70,7 @@ def _by_tier_and_age(_order: Any, _round_robin: Any, item: Any) -> tuple[float, 
 
 def _begin_without_hold(begin: Any, suspects: Any, task: Any) -> None:
     begin(suspects, task)
-    suspects._holds_others_until = -math.inf  # noqa: SLF001 -- nothing else ends the hold
+    suspects.holds_others_until = -math.inf
 
 
 def _begin_as_if_not_last_attempt(begin: Any, suspects: Any, task: Any) -> None:

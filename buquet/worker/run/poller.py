@@ -207,7 +207,7 @@ class Poller:
             if not self._dispatcher.is_idle():
                 return False
             scheduler.bursts.threads_idle()
-            return not scheduler.burst_status().must_go_on
+            return not scheduler.bursts.status().must_go_on
 
     def _begin_scan(self, kind: ScanKind, *, whole: bool = False) -> PageRequest | None:
         with self._dispatcher.scheduling() as scheduler:

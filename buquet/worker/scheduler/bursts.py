@@ -33,12 +33,12 @@ class Bursts:
     _retries_due_at: float = field(default=-math.inf, init=False)
     """In monotonic seconds."""
 
-    def status(self, patience: float) -> BurstStatus:
+    def status(self) -> BurstStatus:
         """Return whether a burst must go on, and which due tasks it leaves for later.
 
-        A burst waits for a rate only if that allows another task within `patience` seconds.
+        A burst waits for a rate only if that allows another task within `Load.patience`.
         """
-        waits_until = self._load.now + patience
+        waits_until = self._load.now + self._load.patience
         due_batches = self._due_batches()
         put_off_batches = [each for each in due_batches if self._is_put_off(each, waits_until)]
         has_work = len(put_off_batches) < len(due_batches) or self._has_work_beyond_cuts(

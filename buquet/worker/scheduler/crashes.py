@@ -32,7 +32,6 @@ from buquet.worker.jobs import (
     is_suspect,
     must_run_alone,
 )
-from buquet.worker.messages import Candidate
 from buquet.worker.scheduler.load import Load
 
 HOLD_SECONDS = 5.0
@@ -70,19 +69,13 @@ class Suspects:
     """The suspect that a worker is running, if any. Times are in monotonic seconds."""
 
     _load: Load
-    _holds_others_until: float = field(default=-math.inf, init=False)
+    holds_others_until: float = field(default=-math.inf, init=False)
+    """Until when no other task may start."""
     requires_deadline_until: float = field(default=-math.inf, init=False)
     """Until when only tasks with a deadline may start."""
     _task_id: str | None = field(default=None, init=False)
     _begun_at: float = field(default=0.0, init=False)
     _next_allowed_at: float = field(default=-math.inf, init=False)
-
-    def seconds_to_hold(self, batch: Candidate | None) -> float:
-        """Return for how long the running suspect keeps a batch from starting; else 0."""
-        now = self._load.monotonic
-        if now < self.requires_deadline_until and batch and batch.can_wait:
-            return self.requires_deadline_until - now
-        return self._holds_others_until - now if now < self._holds_others_until else 0
 
     def seconds_to_wait(self) -> float:
         """Return how long another suspect should wait before it is considered again; else 0."""
@@ -103,21 +96,21 @@ class Suspects:
         """Record that a suspect is being claimed."""
         self._task_id = task.id
         self._begun_at = now = self._load.monotonic
-        self._holds_others_until = math.inf if must_run_alone(task) else now + HOLD_SECONDS
+        self.holds_others_until = math.inf if must_run_alone(task) else now + HOLD_SECONDS
         if is_on_last_attempt(task):
             seconds = _shortest_crashed_attempt(task) + LAST_ATTEMPT_MARGIN_SECONDS
             self.requires_deadline_until = now + seconds
 
     def end(self, task: Task) -> None:
         """Record that an attempt is over or won't start, whether or not its task is the suspect."""
-        if not task.lost_count or task.id != self._task_id:
+        if task.id != self._task_id:
             return
         # Other tasks get as much time as they lost. Otherwise a row of suspects would starve them.
-        held_until = max(self._holds_others_until, self.requires_deadline_until)
+        held_until = max(self.holds_others_until, self.requires_deadline_until)
         hold_ended_at = min(self._load.monotonic, held_until)
         self._next_allowed_at = hold_ended_at + min(hold_ended_at - self._begun_at, HOLD_SECONDS)
         self._task_id = None
-        self._holds_others_until = -math.inf
+        self.holds_others_until = -math.inf
         self.requires_deadline_until = -math.inf
 
 
@@ -240,7 +233,8 @@ class CrashWaits:
 
     def attempt_ended(self, claim: Claim, seconds: float) -> None:
         """Record that an attempt is over or won't start. After a suspect, others may start."""
-        self.suspects.end(claim.task)
+        if claim.task.lost_count:  # most tasks have never been through a crash
+            self.suspects.end(claim.task)
         if claim.task.expires_at and claim.started_at is not None:
             self.head_start.deadline_task_ran(claim.task, claim.started_at, seconds)
 

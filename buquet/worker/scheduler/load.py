@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection
 
 from attrs import define, field
@@ -21,6 +22,10 @@ class Load:
     """The monotonic time, for waits that must not change when the store's clock is set."""
     claims: Collection[Claim] = ()
     """The claims that run on a thread, or wait for one."""
+    may_claim: bool = False
+    """Whether the worker's lease and state allow more claims."""
+    patience: float = math.inf
+    """For how many seconds a burst would wait for a rate."""
     idle_threads: int = 0
     """The threads that wait for a task, or soon will."""
     unstarted_tasks: int = 0
@@ -47,11 +52,16 @@ class Load:
         claims: Collection[Claim],
         idle_threads: int,
         unstarted_tasks: int,
+        *,
+        may_claim: bool,
+        patience: float,
     ) -> None:
         """Set the time, and the dispatcher's claims and counts."""
         self.now = now
         self.monotonic = monotonic
         self.claims = claims
+        self.may_claim = may_claim
+        self.patience = patience
         self.idle_threads = idle_threads
         self.unstarted_tasks = unstarted_tasks
 

@@ -1,6 +1,7 @@
 """The scheduler alone: events go in, and decisions come out."""
 
 import ast
+import inspect
 import pickle
 import re
 from pathlib import Path
@@ -87,7 +88,7 @@ def test_queries_change_nothing():
     before = pickle.dumps(scheduler)
 
     scheduler.order.first(driver.claims), scheduler.demand.next_batch(), scheduler.plan()
-    scheduler.burst_status()
+    scheduler.bursts.status()
     scheduler.verdict("locked", "new"), scheduler.status(), scheduler.claim_hints()
 
     assert pickle.dumps(scheduler) == before
@@ -102,7 +103,7 @@ def nodes_in(paths):
 
 
 def public_methods(subject):
-    members = vars(type(subject)).items()
+    members = inspect.getmembers(type(subject))
     return {name for name, member in members if callable(member) and not name.startswith("_")}
 
 

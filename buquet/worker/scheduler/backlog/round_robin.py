@@ -147,8 +147,7 @@ class RoundRobin:
 
     def is_slow(self, tenant: str, kind: str) -> bool:
         """Return whether a tenant's tasks are too slow to prefetch, even if their kind is fast."""
-        standing = self._standings.get(tenant) if tenant else None
-        return standing is not None and kind in standing.slow_kinds
+        return tenant in self._standings and kind in self._standings[tenant].slow_kinds
 
     def count_with(self, tenant: str) -> int:
         """Return how many tenants divide the free threads: this one, and those with batches."""

@@ -36,9 +36,8 @@ class Charges:
     _last_attempt_ended_at: float = field(default=-math.inf, init=False)
     """In monotonic seconds. It is kept only while there are tenants."""
 
-    def note_turn(self, tenant: str, tasks: Sequence[Task], *, is_old: bool) -> None:
+    def note_turn(self, tenant: str, kind: str, tasks: Sequence[Task], *, is_old: bool) -> None:
         """Count the tasks that a tenant is about to claim, and charge it for the requests."""
-        kind = tasks[0].kind
         has_tenants = tenant or self._round_robin.heaps
         if has_tenants and is_old:
             seconds = self._estimates.request_seconds

@@ -129,19 +129,8 @@ class Order:
 
     def allows_prefetch(self, batch: Candidate) -> bool:
         """Return whether a batch's tasks and tenant allow a claim before a thread is free."""
-        return not (batch.needs_free_thread or self._round_robin.is_slow(batch.tenant, batch.kind))
-
-    def compare_with_oldest(
-        self, batch: Candidate, ending_claims: Collection[Claim] = ()
-    ) -> Choice:
-        """Return how the batch that goes next compares with the oldest one that may start."""
-        may_start = partial(self.may_start, ending_claims=ending_claims)
-        return self._queue.compare_with_oldest(batch, may_start, self._load.now)
-
-    def first_at_risk(self, priority: int, ending_claims: Collection[Claim]) -> Candidate | None:
-        """Return the first batch of a priority that may start, and whose deadline is at risk."""
-        may_start = partial(self.may_start, ending_claims=ending_claims)
-        return self._queue.first_at_risk(priority, may_start)
+        is_slow = batch.tenant and self._round_robin.is_slow(batch.tenant, batch.kind)
+        return not (batch.needs_free_thread or is_slow)
 
     # --- the rivals of a batch in which tasks are about to be claimed
 

@@ -84,7 +84,7 @@ class Reservations:
         if self._claim_bounds:
             self._claim_bounds.add(tasks)
         self._table.note_claim(request.key, count)
-        self._charges.note_turn(request.tenant, tasks, is_old=selection.is_old)
+        self._charges.note_turn(request.tenant, kind, tasks, is_old=selection.is_old)
         if selection.is_old:
             self._quota.count_old_reservation(count)
         if selection.choice:
@@ -117,7 +117,8 @@ class Reservations:
         else:
             self._quota.count_urgent_claims(claimed_count)
         if not claimed_count:  # the write has lost a race, and tries again
-            self._crash_waits.suspects.end(task)
+            if task.lost_count:
+                self._crash_waits.suspects.end(task)
             self._order.make_lower_priorities_wait(reservation.entry_key)
         if unused_count:
             self._charges.refund(reservation.tenant, task.kind, unused_count)

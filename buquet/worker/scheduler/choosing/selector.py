@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Sequence
+from functools import partial
 from typing import NamedTuple
 
 from attrs import define
@@ -15,7 +16,7 @@ from attrs import define
 from buquet.core.model import Task
 from buquet.worker.jobs import Claim, deadline_of, is_suspect
 from buquet.worker.messages import recovered_among
-from buquet.worker.scheduler.backlog.ready_queue import Choice
+from buquet.worker.scheduler.backlog.ready_queue import Choice, MayStart, ReadyQueue
 from buquet.worker.scheduler.backlog.round_robin import RoundRobin
 from buquet.worker.scheduler.choosing.old_task_quota import OldTaskQuota
 from buquet.worker.scheduler.choosing.order import Order
@@ -55,6 +56,7 @@ class Selector:
     _order: Order
     _crash_waits: CrashWaits
     _quota: OldTaskQuota
+    _queue: ReadyQueue
     _round_robin: RoundRobin
     _rules: Rules
     _estimates: Estimates
@@ -73,12 +75,13 @@ class Selector:
         tasks = self._choose_tasks(request.tasks, request.tenant)[:room]
         if not tasks:
             return None
+        may_start = partial(self._order.may_start, ending_claims=ending_claims)
         choice = None
         if first_batch:
-            choice = self._order.compare_with_oldest(first_batch, ending_claims)
+            choice = self._queue.compare_with_oldest(first_batch, may_start, self._load.now)
             is_old = choice.is_old
         if is_old:
-            tasks = self._leave_threads_to_urgent(tasks, request)
+            tasks = self._leave_threads_to_urgent(tasks, request.limit, may_start)
         return Selection(tasks, is_old, choice)
 
     def _room_under_limits(self, request: ClaimRequest) -> int:
@@ -111,7 +114,7 @@ class Selector:
         tasks = recovered_among(tasks) or tasks
         prefetchable_tasks: list[Task] = []
         unprefetchable_tasks: list[Task] = []
-        is_slow = self._round_robin.is_slow(tenant, tasks[0].kind)
+        is_slow = tenant and self._round_robin.is_slow(tenant, tasks[0].kind)
         for task in sorted(tasks, key=lambda task: (deadline_of(task), task.available_at)):
             if is_slow or self._rules.needs_free_thread(task):
                 unprefetchable_tasks.append(task)
@@ -143,14 +146,14 @@ class Selector:
         return len(tasks) > 1 and self._order.has_rival_with_small_batch(tenant, priority)
 
     def _leave_threads_to_urgent(
-        self, chosen_tasks: list[Task], request: ClaimRequest
+        self, chosen_tasks: list[Task], limit: str, may_start: MayStart
     ) -> list[Task]:
         """Return the tasks that may start while a batch with an urgent deadline is waiting."""
         task = chosen_tasks[0]
-        urgent_batch = self._order.first_at_risk(task.priority, request.ending_claims)
+        urgent_batch = self._queue.first_at_risk(task.priority, may_start)
         if urgent_batch is None or urgent_batch.deadline >= deadline_of(task):
             return chosen_tasks
-        if not self._quota.shares_threads(urgent_batch, task.kind, request.limit):
+        if not self._quota.shares_threads(urgent_batch, task.kind, limit):
             return chosen_tasks
         room = self._quota.claimable_old_tasks(task.kind, task.priority)
         return chosen_tasks[: max(room, 1)]  # the order has already given this batch a turn

@@ -38,7 +38,6 @@ class Rules:
         """The handlers by kind. A Django function is added when a task first names it."""
         self.paused_names: frozenset[str] = frozenset()
         self.has_fair_handler = False
-        self._may_claim = False
         self._load = load
         self._usage = usage
         self._roster = roster
@@ -94,9 +93,12 @@ class Rules:
                     self._load.now + local_limit.opens_in(self._load.monotonic),
                 )
             verdict = MayStartVerdict(room=min(room, verdict.room))
-        if hold_seconds := self._suspects.seconds_to_hold(batch):
+        suspects, now = self._suspects, self._load.monotonic
+        is_held = now < suspects.requires_deadline_until and batch and batch.can_wait
+        held_until = suspects.requires_deadline_until if is_held else suspects.holds_others_until
+        if (hold_seconds := held_until - now) > 0:
             return MayStartVerdict(WaitReason.NOT_CLAIMING, self._load.now + hold_seconds)
-        return verdict if self._may_claim else MayStartVerdict(WaitReason.NOT_CLAIMING)
+        return verdict if self._load.may_claim else MayStartVerdict(WaitReason.NOT_CLAIMING)
 
     def is_limited(self, kind: str) -> bool:
         """Return whether a kind has a shared limit, or a limit per process."""
@@ -142,10 +144,6 @@ class Rules:
         )
 
     # --- events
-
-    def allow_claims(self, *, may_claim: bool) -> None:
-        """Set whether the worker's lease and state allow more claims."""
-        self._may_claim = may_claim
 
     def set_pauses(self, paused_names: Collection[str]) -> None:
         """Set the paused types, functions and queues."""
