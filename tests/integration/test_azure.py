@@ -50,7 +50,9 @@ def is_listening(port):
 @pytest.fixture(scope="module")
 def azurite(tmp_path_factory):
     """Install the plug-in, start Azurite with a container, and return its endpoint."""
-    assert shutil.which("azurite-blob"), "There is no azurite-blob: see CONTRIBUTING.md."
+    assert shutil.which("azurite-blob"), (
+        "There is no azurite-blob: see docs/internals/releasing.md."
+    )
     folder = tmp_path_factory.mktemp("azure")
     install = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--target", folder]
     subprocess.run([*install, ROOT / "examples/azure"], check=True)
