@@ -18,21 +18,21 @@ class Load:
     threads: int
     now: float
     """The store's time, in epoch seconds."""
-    monotonic: float = 0.0
+    monotonic: float = field(default=0.0, init=False)
     """The monotonic time, for waits that must not change when the store's clock is set."""
-    claims: Collection[Claim] = ()
+    claims: Collection[Claim] = field(default=(), init=False)
     """The claims that run on a thread, or wait for one."""
-    may_claim: bool = False
+    may_claim: bool = field(default=False, init=False)
     """Whether the worker's lease and state allow more claims."""
-    patience: float = math.inf
+    patience: float = field(default=math.inf, init=False)
     """For how many seconds a burst would wait for a rate."""
-    idle_threads: int = 0
+    idle_threads: int = field(default=0, init=False)
     """The threads that wait for a task, or soon will."""
-    unstarted_tasks: int = 0
+    unstarted_tasks: int = field(default=0, init=False)
     """The tasks that are claimed for those threads."""
-    reserved_tasks: int = 0
+    reserved_tasks: int = field(default=0, init=False)
     """The tasks that are being claimed."""
-    batches_being_read: dict[str, Candidate] = field(factory=dict)
+    batches_being_read: dict[str, Candidate] = field(factory=dict, init=False)
     """By the keys of their entries."""
 
     @property

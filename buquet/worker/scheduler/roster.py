@@ -116,20 +116,20 @@ class Roster:
 
     _worker_id: str
     _started_at: float
-    records: Mapping[str, WorkerRecord] = field(factory=dict)
-    peers: frozenset[str] = frozenset()
+    records: Mapping[str, WorkerRecord] = field(factory=dict, init=False)
+    peers: frozenset[str] = field(default=frozenset(), init=False)
     """The ids of the workers that have a task type in common with this worker."""
-    _position_by_type: Mapping[str, FleetPosition] = field(factory=dict)
-    _workers_per_type: Counter[str] = field(factory=Counter)
+    _position_by_type: Mapping[str, FleetPosition] = field(factory=dict, init=False)
+    _workers_per_type: Counter[str] = field(factory=Counter, init=False)
     """How many other workers serve each task type."""
-    _position_among_all_workers: FleetPosition = field(factory=FleetPosition)
-    _watches: Collection[int] = range(WATCHES_PER_ROUND)
+    _position_among_all_workers: FleetPosition = field(factory=FleetPosition, init=False)
+    _watches: Collection[int] = field(default=range(WATCHES_PER_ROUND), init=False)
     """Which of a round's fallback polls this worker makes, for any of its types."""
-    read_at: float = 0.0
-    _is_needed: bool = False
+    read_at: float = field(default=0.0, init=False)
+    _is_needed: bool = field(default=False, init=False)
     """Whether the list of workers has been used since `read_at`, for reading a batch or tracking a
     deadline. If so, it is refreshed sooner."""
-    is_stale: bool = False
+    is_stale: bool = field(default=False, init=False)
     """Whether an unknown worker's claim has been seen since the last read. If so, the list is read
     again soon."""
 

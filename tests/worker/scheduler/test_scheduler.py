@@ -1,8 +1,10 @@
 """The scheduler alone: events go in, and decisions come out."""
 
 import ast
+import importlib
 import inspect
 import pickle
+import pkgutil
 import re
 from pathlib import Path
 
@@ -144,3 +146,19 @@ def test_heartbeat_renews_only_the_limits_in_which_the_worker_holds_slots():
     driver = Driver(("claim", "locked", "concurrency"), ("claim", "hourly", "rate"))
 
     assert driver.scheduler.status().limits == ("concurrency",)
+
+
+def test_no_part_takes_more_than_ten_arguments():
+    """A part that needs more has several jobs, and is hard to read without knowing them all."""
+    package = buquet.worker.scheduler
+    found = pkgutil.walk_packages(package.__path__, f"{package.__name__}.")
+    modules = [importlib.import_module(each.name) for each in found]
+    counts = {
+        name: len(inspect.signature(member).parameters)
+        for module in modules
+        for name, member in inspect.getmembers(module, inspect.isclass)
+        if member.__module__ == module.__name__
+    }
+
+    assert "Reads" in counts
+    assert {name: count for name, count in counts.items() if count > 10} == {}

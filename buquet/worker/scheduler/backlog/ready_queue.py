@@ -69,22 +69,25 @@ class ReadyQueue:
     _salt: int
     _may_jump: MayJump
     _round_robin: RoundRobin
-    _last_push_id: int = 0
-    _push_ids: dict[str, int] = field(factory=dict)  # a heap item with another push_id is outdated
-    _heaps_by_age: _Heaps = field(factory=dict)
-    _heaps_at_risk: _Heaps = field(factory=dict)
-    _demoted_heaps: _Heaps = field(factory=dict)
-    _deadlines_at_risk: list[_Deadline] = field(factory=list)  # one heap for all lanes
-    _latest_deadline_at_risk: dict[int, float] = field(factory=dict)  # by priority
-    _earliest_safe_deadline: dict[int, float] = field(factory=dict)  # by priority
+    _last_push_id: int = field(default=0, init=False)
+    # A heap item with another push_id is outdated.
+    _push_ids: dict[str, int] = field(factory=dict, init=False)
+    _heaps_by_age: _Heaps = field(factory=dict, init=False)
+    _heaps_at_risk: _Heaps = field(factory=dict, init=False)
+    _demoted_heaps: _Heaps = field(factory=dict, init=False)
+    _deadlines_at_risk: list[_Deadline] = field(factory=list, init=False)  # one heap for all lanes
+    _latest_deadline_at_risk: dict[int, float] = field(factory=dict, init=False)  # by priority
+    _earliest_safe_deadline: dict[int, float] = field(factory=dict, init=False)  # by priority
     # The expected seconds until all assessed tasks have a thread, and have passed each limit.
-    _pool_wait: float = 0.0
-    _limit_waits: defaultdict[str, float] = field(factory=lambda: defaultdict(float))
+    _pool_wait: float = field(default=0.0, init=False)
+    _limit_waits: defaultdict[str, float] = field(factory=lambda: defaultdict(float), init=False)
     # A backlog without deadlines. Its expected wait is added up when a deadline first needs it.
-    _unassessed_backlog: Sequence[Candidate] = ()
+    _unassessed_backlog: Sequence[Candidate] = field(default=(), init=False)
     # The due time reached in this worker's share, by priority and tenant: now, and 1 and 2
     # listings ago.
-    _reached_due_times: list[dict[tuple[int, str], float]] = field(factory=lambda: [{}, {}, {}])
+    _reached_due_times: list[dict[tuple[int, str], float]] = field(
+        factory=lambda: [{}, {}, {}], init=False
+    )
 
     def __contains__(self, key: str) -> bool:
         return key in self._push_ids

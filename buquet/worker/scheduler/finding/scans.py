@@ -48,20 +48,20 @@ class _Scan:
     until: EntrySortKey
     begun_at: float
     limit: int
-    is_whole: bool = True
+    is_whole: bool = field(default=True, init=False)
     """Whether the scan lists all due entries that the worker could run, not only the newest entries
     or some lanes."""
-    lanes: frozenset[LaneKey] = frozenset()
+    lanes: frozenset[LaneKey] = field(default=frozenset(), init=False)
     """The lanes that the scan refills."""
-    unseen_keys: set[str] = field(factory=set)
+    unseen_keys: set[str] = field(factory=set, init=False)
     """The keys of the candidates in range that no page has shown yet. Any that are still unseen
     when the scan ends leave the table."""
-    after: str | None = None
+    after: str | None = field(default=None, init=False)
     """The key after which the next page begins; None at the end."""
-    resume_at: float = math.inf
+    resume_at: float = field(default=math.inf, init=False)
     """When to resume the scan after a failure; infinite if it has not failed."""
-    key_count: int = 0
-    tasks: Counter[LaneKey] = field(factory=Counter)
+    key_count: int = field(default=0, init=False)
+    tasks: Counter[LaneKey] = field(factory=Counter, init=False)
 
     @property
     def has_failed(self) -> bool:
@@ -80,21 +80,21 @@ class Scans:
     _is_remote: bool
     """Whether requests cost money, as on S3. If so, a batch that is not yet due enters the table
     only if it is in this worker's share."""
-    polled_at: float = 0.0
-    _look_back_at: float = 0.0
-    poll_needed_at: float = math.inf
+    polled_at: float = field(default=0.0, init=False)
+    _look_back_at: float = field(default=0.0, init=False)
+    poll_needed_at: float = field(default=math.inf, init=False)
     """When to poll even if the doorbell is silent, to find the entries that were listed earlier but
     left out of the table."""
-    newest_due: float = 0.0
+    newest_due: float = field(default=0.0, init=False)
     """The due time of the newest listed entry that was due and unread."""
-    newest_left_at: float = 0.0
+    newest_left_at: float = field(default=0.0, init=False)
     """The write time of the newest delayed entry that was left to the owner of its share."""
-    keys_in_last_poll: int = 0
-    _active: dict[ScanKind, _Scan] = field(factory=dict)
-    _last_whole_scan_at: float = math.inf
-    _polled_until: float = math.inf
-    _table_sorted_at: float = math.inf
-    _whole_scan_size: int = 0
+    keys_in_last_poll: int = field(default=0, init=False)
+    _active: dict[ScanKind, _Scan] = field(factory=dict, init=False)
+    _last_whole_scan_at: float = field(default=math.inf, init=False)
+    _polled_until: float = field(default=math.inf, init=False)
+    _table_sorted_at: float = field(default=math.inf, init=False)
+    _whole_scan_size: int = field(default=0, init=False)
     """How many keys the last scan of all due entries has listed."""
 
     @property

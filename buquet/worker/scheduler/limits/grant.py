@@ -24,34 +24,34 @@ class Grant:
     """The slots and start times of one limit key."""
 
     seen_at: float
-    concurrency: int | None = None
-    spacing: float = 0.0
+    concurrency: int | None = field(default=None, init=False)
+    spacing: float = field(default=0.0, init=False)
     """The seconds between two starts under the limit's rate; 0 if it has none. Like `concurrency`,
     it is unknown until the first `LimitRequest` for the key."""
-    slots: int = 0
-    used_slots: int = 0
+    slots: int = field(default=0, init=False)
+    used_slots: int = field(default=0, init=False)
     """How many claims the worker has under the key, or is making."""
-    stored_slots: int | None = None
+    stored_slots: int | None = field(default=None, init=False)
     """How many slots the limit's record in the store gives this worker; after an unclear write, the
     most that it may give. 0 means that the worker is queued for a slot, and None that it is not in
     the record."""
-    is_stored_count_certain: bool = True
+    is_stored_count_certain: bool = field(default=True, init=False)
     """Whether `stored_slots` is known to be right. False from a failed write or a lapsed lease to
     the next write."""
-    starts: list[float] = field(factory=list)
-    unused_start: float = 0.0
+    starts: list[float] = field(factory=list, init=False)
+    unused_start: float = field(default=0.0, init=False)
     """The time of an unused start that is being given back; otherwise 0. Starts are given back only
     if the rate spaces them more than `RATE_RESERVATION_SECONDS` apart."""
-    write_id: str = ""
+    write_id: str = field(default="", init=False)
     """The id of this worker's last write."""
-    confirmed_at: float = 0.0
+    confirmed_at: float = field(default=0.0, init=False)
     idle_since: float = 0.0
     """When all of the worker's slots were last in use."""
-    is_busy: bool = False
+    is_busy: bool = field(default=False, init=False)
     """Whether a thread is reading or writing the stored limit."""
-    slots_refused_since: float = math.inf
-    ask_for_slots_at: float = 0.0
-    ask_for_starts_at: float = 0.0
+    slots_refused_since: float = field(default=math.inf, init=False)
+    ask_for_slots_at: float = field(default=0.0, init=False)
+    ask_for_starts_at: float = field(default=0.0, init=False)
     """When to ask the store for starts again, after the rate had none left. A failed request sets
     it too, since no request for slots is made before this time either."""
 
