@@ -30,12 +30,7 @@ def key_of_call(order_per: Per, given: Any, *, by_name: bool) -> str:
     Raises:
         InvalidOptions: if the call has no valid value.
     """
-    if per.is_missing(order_per, given):
-        raise InvalidOptions(f"order_per needs {order_per!r}, but this task lacks it. Pass it.")
-    try:
-        value = per.as_text(per.value_of(order_per, given, by_name=by_name), "order_per")
-    except Exception as error:
-        raise InvalidOptions(f"order_per finds no key for this task: {error!r}.") from error
+    value = per.text_of_call(order_per, given, by_name=by_name, option="order_per", noun="key")
     key = f"{order_per}={value}" if isinstance(order_per, str) else value
     resolve.check_order_key(key)
     return key

@@ -48,6 +48,20 @@ def require_arguments(per: Per, function: Callable[..., Any], subject: str) -> N
             )
 
 
+def text_of_call(per: Per, given: Any, *, by_name: bool, option: str, noun: str) -> str:
+    """Return a call's value of `per` as text. Errors name the `option`, and the `noun` it finds.
+
+    Raises:
+        InvalidOptions: if the call has no valid value.
+    """
+    if is_missing(per, given):
+        raise InvalidOptions(f"{option} needs {per!r}, but this task has no {per!r}. Pass it.")
+    try:
+        return as_text(value_of(per, given, by_name=by_name), option)
+    except Exception as error:
+        raise InvalidOptions(f"{option} finds no {noun} for this task: {error!r}.") from error
+
+
 def is_missing(per: Per, given: Any) -> bool:
     """Return whether `per` is a name that a task's arguments lack."""
     return isinstance(per, str) and not (isinstance(given, Mapping) and per in given)

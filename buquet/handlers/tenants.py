@@ -43,12 +43,7 @@ def tenant_of_call(fair: Per, given: Any, *, by_name: bool) -> str:
     Raises:
         InvalidOptions: if the call has no valid value.
     """
-    if per.is_missing(fair, given):
-        raise InvalidOptions(f"fair needs {fair!r}, but this task has no {fair!r}. Pass it.")
-    try:
-        value = per.as_text(per.value_of(fair, given, by_name=by_name), "fair")
-    except Exception as error:
-        raise InvalidOptions(f"fair finds no tenant for this task: {error!r}.") from error
+    value = per.text_of_call(fair, given, by_name=by_name, option="fair", noun="tenant")
     return _digest("value", value)
 
 
