@@ -9,6 +9,7 @@ from contextlib import closing
 from datetime import timedelta
 from typing import Any
 
+import django
 import pytest
 from django.db import connection, transaction
 
@@ -104,6 +105,8 @@ def test_submits_during_a_write_share_the_next_write(
 def test_submit_in_djangos_atomic_shares_no_write_with_one_outside(
     store: Gated, queue: Queue
 ) -> None:
+    django.setup()
+
     def submit_in_transaction() -> Task:
         connection.ensure_connection()
         # Django itself never closes an in-memory database.
