@@ -59,7 +59,7 @@ def measure_deadlines(settings: Settings) -> Iterator[Figure]:
         huey(*BESIDE_VIDEOS, how="expires"),
         huey(*BESIDE_VIDEOS, PRIORITY, how="expires and priority"),
     ]
-    results = _race_once(contestants, CODES, settings)
+    results = Results(contestants, race(contestants, settings.sized(CODES), settings))
     yield results.figure("met", "codes beside videos: deadlines met", "%", at_least(100))
     yield results.figure("bulk", "codes beside videos: videos done", "tasks")
 
@@ -68,16 +68,13 @@ def _tenants(settings: Settings) -> Iterator[Figure]:
     size = max(settings.sized(IMPORT_TASKS), SMALLEST_IMPORT)
     options = (f"--backlog={size}", "--takes=0.3")
     contestants = [buquet(*options, "--fair"), huey(*options)]
-    results = _race_once(contestants, OTHER_CUSTOMERS_TASKS, settings)
+    # One race is enough: it takes long, and its figures are of many tasks already.
+    tasks = settings.sized(OTHER_CUSTOMERS_TASKS)
+    results = Results(contestants, race(contestants, tasks, evolve(settings, runs=1)))
     case = f"other customers beside an import of {size:,}"
     yield results.figure("p50", f"{case}: wait, p50", "s")
     yield results.figure("p95", f"{case}: wait, p95", "s", at_most(1))
     yield results.figure("bulk", f"{case}: its tasks done", "tasks")
-
-
-def _race_once(contestants: Sequence[Contestant], tasks: int, settings: Settings) -> Results:
-    """Race only once: it takes long, and its figures are of many tasks already."""
-    return Results(contestants, race(contestants, settings.sized(tasks), evolve(settings, runs=1)))
 
 
 def buquet(*options: str) -> Contestant:

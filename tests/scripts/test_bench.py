@@ -144,10 +144,10 @@ def test_deadlines_are_measured_alone_by_name(
     monkeypatch.setattr(urgent, "install", lambda *_: (Path(sys.executable), "3.6"))
     monkeypatch.setattr(Contestant, "run", lambda *_: {"met": 100, "bulk": 36})
 
-    assert bench("urgent.deadlines", "--json") == 0
+    assert bench("urgent.deadlines", "--runs", "3", "--json") == 0
 
     figures = json.loads(capsys.readouterr().out)["groups"]["urgent.deadlines"]
-    assert [figure["runs"] for figure in figures] == [[100], [36]]
+    assert [figure["runs"] for figure in figures] == [[100] * 3, [36] * 3]
 
 
 @pytest.mark.heavy
