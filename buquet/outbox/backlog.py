@@ -12,6 +12,7 @@ import logging
 import math
 import threading
 from collections.abc import Iterator
+from concurrent.futures import Future, wait
 from contextlib import contextmanager, suppress
 from datetime import datetime
 from functools import partial
@@ -67,6 +68,8 @@ class Backlog:
         # A queue in memory would take the rows of other processes, and lose them.
         self._relays = [] if url_of(queue.store) == "memory:" else relays
         self._failing_databases: set[str] = set()
+        self._first_polls: list[Future[bool]] = []
+        """For each polled database, whether its first poll has tried all rows."""
 
     def relay(self, *, retry_now: bool = False) -> None:
         """Submit the outbox rows that are new or due for a retry.
@@ -141,7 +144,7 @@ class Backlog:
             last = ids[-1]
             page = _RowPage(table, wanted & table.where(id__gte=ids[0], id__lte=last))
             while left := page.untried_rows():
-                if self.stopping.is_set() or self._queue.store.clock.monotonic() >= self._ends_at:
+                if self._must_stop():
                     return
                 if not (claimed := page.claim(left, size)):
                     page.pause()
@@ -155,6 +158,9 @@ class Backlog:
                 yield len(stored)
             if len(ids) < ROWS_PER_PAGE:
                 return
+
+    def _must_stop(self) -> bool:
+        return self.stopping.is_set() or self._queue.store.clock.monotonic() >= self._ends_at
 
     @contextmanager
     def _logging_errors(self, relay: Relay) -> Iterator[None]:
@@ -179,10 +185,11 @@ class Backlog:
 
         Each database gets its own thread, so that one that hangs does not hold up the others.
         """
+        relays = [relay for relay in self._relays if relay.table.can_poll]
+        self._first_polls = [Future() for _ in relays]
         pollers = [
-            new_thread(partial(self._poll, relay), name="outbox")
-            for relay in self._relays
-            if relay.table.can_poll
+            new_thread(partial(self._poll, relay, first_poll), name="outbox")
+            for relay, first_poll in zip(relays, self._first_polls, strict=True)
         ]
         for poller in pollers:
             poller.start()
@@ -193,11 +200,21 @@ class Backlog:
             for poller in pollers:
                 poller.join(1 / len(pollers))  # a relay is safe to abandon at any point
 
-    def _poll(self, relay: Relay) -> None:
+    def wait_for_first_polls(self, seconds: float) -> bool:
+        """Return whether `relaying` has tried the rows of all databases within a time."""
+        done, unfinished = wait(self._first_polls, seconds)
+        return not unfinished and all(first_poll.result() for first_poll in done)
+
+    def _poll(self, relay: Relay, first_poll: Future[bool]) -> None:
         check_at = _clock.monotonic() + TENANT_CHECK_SECONDS
         while not self.stopping.is_set():
+            has_tried_all = False
             with suppress(*relay.table.errors), relay.table.polling():
                 self._relay_database(relay, due_rows(relay.table))
+                has_failed = relay.table.database in self._failing_databases
+                has_tried_all = not (has_failed or self._must_stop())
+            if not first_poll.done():
+                first_poll.set_result(has_tried_all)
             if _clock.monotonic() >= check_at:
                 is_logged = self.log_unread_rows(relay)
                 check_at = math.inf if is_logged else _clock.monotonic() + TENANT_CHECK_SECONDS

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import math
+from functools import partial
+
 from buquet.outbox.backlog import Backlog
 from buquet.outbox.relay import Relay
 from buquet.worker import RunReport, Worker
+from buquet.worker.run.run import Run
 
-RELAY_BEFORE_PRUNING_SECONDS = 1.0
-"""For how long a worker that prunes submits the oldest rows before it starts. If it waited for a
-large outbox, stored tasks could expire meanwhile."""
+WAIT_BEFORE_PRUNING_SECONDS = 1.0
+"""How long a starting worker's sweeper waits for the outbox. It then leaves pruning to its first
+sweep, which a longer wait would delay."""
 
 
 class RelayingWorker(Worker):
@@ -32,11 +36,16 @@ class RelayingWorker(Worker):
         self._outbox_backlog = backlog = Backlog(self.queue, relays, ends_at=ends_at)
         if burst:
             backlog.relay()
-        elif self.settings.prune_after:  # an old row would bring its pruned task back
-            soon = self.queue.store.clock.monotonic() + RELAY_BEFORE_PRUNING_SECONDS
-            Backlog(self.queue, relays, ends_at=min(ends_at, soon)).relay()
         with backlog.relaying():
             return super()._run_until(ends_at, burst=burst)
+
+    def _new_run(self, *, burst: bool = False, ends_at: float = math.inf) -> Run:
+        run = super()._new_run(burst=burst, ends_at=ends_at)
+        if backlog := self._outbox_backlog:  # an old row would bring its pruned task back
+            run.may_prune_at_start = partial(
+                backlog.wait_for_first_polls, WAIT_BEFORE_PRUNING_SECONDS
+            )
+        return run
 
     def drain(self, *, retries: bool = False, raise_errors: bool = False) -> RunReport:
         """Submit the rows in the outbox, then run the due tasks as `Worker.drain` does."""

@@ -186,7 +186,13 @@ class SweepRunner:
                 report.errors += 1
         return report
 
-    def run(self, stop: Event, *, interval: Duration = DEFAULT_INTERVAL) -> None:
+    def run(
+        self,
+        stop: Event,
+        *,
+        interval: Duration = DEFAULT_INTERVAL,
+        may_prune_at_start: Callable[[], bool] = lambda: True,
+    ) -> None:
         """See `Sweeper.run`."""
         self._should_stop = stop.is_set
         interval = self._interval = seconds(interval, what="interval")
@@ -199,7 +205,7 @@ class SweepRunner:
                 self._plan(SweepReport(), ahead)
             except BuquetError as error:
                 logger.warning("Could not plan schedules; the first sweep will retry: %s", error)
-        self._prune_at_start()
+        self._prune_at_start(may_prune_at_start)
         while not stop.wait(interval.total_seconds()):
             try:
                 if lock.try_acquire(interval * 1.9):
@@ -214,10 +220,10 @@ class SweepRunner:
                     metrics.count_store_error("sweep")
         self._release_locks(lock)
 
-    def _prune_at_start(self) -> None:
+    def _prune_at_start(self, may_prune: Callable[[], bool]) -> None:
         """Prune without waiting for the first sweep, since the worker may be replaced before it."""
         try:
-            if self._pruner is not None:
+            if self._pruner is not None and may_prune():
                 self._pruner.prune_in_turn(self._queue.schedules.plan, self._should_stop)
         except BuquetError as error:
             logger.warning("Could not prune; the first sweep will retry: %s", error)

@@ -4,7 +4,6 @@
 """
 
 import logging
-import math
 import os
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -25,11 +24,13 @@ from flask_sqlalchemy.session import Session as FlaskSession
 from sqlalchemy.dialects import mysql
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
-from buquet import ConfigurationError, StoreUnavailable, Worker
+from buquet import ConfigurationError, StoreUnavailable
+from buquet.client.prune import Pruner
 from buquet.contrib.flask import Buquet
 from buquet.contrib.sqlalchemy import Outbox, submit_on_commit
 from buquet.contrib.sqlalchemy.table import SqlAlchemyTable
 from buquet.outbox import backlog, commit, threads
+from buquet.outbox import worker as outbox_worker
 from buquet.outbox.receipts import MAX_RECEIPTS_PER_BATCH
 from tests.support.helpers import wait_until
 from tests.support.mariadb import running_mariadb
@@ -392,21 +393,54 @@ def test_a_burst_forwards_rows_and_runs_their_tasks(site):
     assert site.ran == [1]
 
 
-@ON_SQLITE
-def test_a_pruning_worker_starts_after_the_oldest_rows_without_waiting_for_all(new_site, clock):
-    site = new_site(BUQUET_CLOCK=clock)
-    site.leave_rows(*range(50))
-    site.queue.ledger.observers.append(lambda _: clock.advance(1))
+@contextmanager
+def pruning_worker(site, prune):
+    """Run a worker whose pruning is replaced by a function."""
     worker = site.buquet.worker(site.app, check=False, prune_after=timedelta(days=1))
+    with patch.object(Pruner, "prune_in_turn", lambda *_: prune()), ThreadPoolExecutor() as pool:
+        running = pool.submit(worker.run)
+        try:
+            yield
+        finally:
+            worker.stop()
+    running.result()
+
+
+@ON_SQLITE
+def test_a_starting_worker_prunes_only_after_it_has_forwarded_the_rows(site, monkeypatch):
+    monkeypatch.setattr(outbox_worker, "WAIT_BEFORE_PRUNING_SECONDS", 30)
+    site.leave_rows(*range(20))
+    rows_at_pruning = []
+
+    with pruning_worker(site, lambda: rows_at_pruning.append(site.rows())):
+        wait_until(lambda: rows_at_pruning)
+
+    assert rows_at_pruning == [[]]
+
+
+@ON_SQLITE
+@pytest.mark.parametrize("trouble", ["hangs", "fails"])
+def test_a_pruning_worker_runs_tasks_but_prunes_nothing_while_its_outbox_is_down(site, trouble):
+    is_over, pruned = threading.Event(), []
+
+    def read_ids(*_, **__):
+        if trouble == "hangs":
+            is_over.wait(60)
+        raise sa.exc.OperationalError("SELECT", None, TimeoutError())
+
+    site.commit(1)
+    site.leave_rows(2)
 
     with (
-        patch.object(backlog.Backlog, "relaying", lambda _: nullcontext()),
-        patch.object(Worker, "_run_until", lambda *_, **__: site.stored()),
+        patch.object(SqlAlchemyTable, "ids", read_ids),
+        pruning_worker(site, lambda: pruned.append(True)),
     ):
-        stored_at_start = worker._run_until(math.inf, burst=False)
+        try:
+            wait_until(lambda: site.ran, seconds=10)
+        finally:
+            is_over.set()
 
-    assert 0 in stored_at_start
-    assert 49 not in stored_at_start
+    assert (site.ran, pruned) == ([1], [])
 
 
 def test_a_running_worker_forwards_rows(site, monkeypatch):
