@@ -75,6 +75,12 @@ def pid() -> int:
     return os.getpid()
 
 
+@tasks.task("leak", isolate=True)
+def leak(size: int) -> int:
+    leak.leaked = b"x" * size
+    return os.getpid()
+
+
 @tasks.task("echo", isolate=True)
 def echo(value: Any) -> Any:
     return value

@@ -7,6 +7,7 @@ from datetime import timedelta
 
 import psutil
 import pytest
+from attrs import evolve
 
 from buquet import Queue, RetryPolicy, Worker
 from buquet.worker.execute.isolation import children
@@ -119,6 +120,20 @@ def test_a_stop_does_not_wait_for_a_child_that_is_still_starting(queue, worker, 
     with at_work(worker):
         wait_until(lambda: len(app.notes("children")) == 2)
     assert not app.running(app.notes("children"))
+
+
+def test_a_child_over_max_memory_has_the_full_time_for_its_shutdown_hooks(
+    queue, worker, monkeypatch
+):
+    monkeypatch.setattr(children, "REPLACED_CHILD_EXIT_SECONDS", 0)
+    monkeypatch.setattr(children, "CHILD_SHUTDOWN_HOOKS_SECONDS", 170)
+    worker.settings = evolve(worker.settings, max_memory=200_000_000)
+    worker.on_shutdown(app.note_shutdown)
+
+    with at_work(worker):
+        pid = queue.wait(app.leak.submit(200_000_000).id, timeout=30).result()
+
+        assert pid in app.notes("shutdowns")
 
 
 @needs_waitid

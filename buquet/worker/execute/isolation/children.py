@@ -55,7 +55,8 @@ REPLACED_CHILD_EXIT_SECONDS = 1.0
 waits meanwhile."""
 
 CHILD_SHUTDOWN_HOOKS_SECONDS = 3.0
-"""How long idle children have for their shutdown hooks when the worker stops."""
+"""How long a healthy child has for its shutdown hooks, when the worker stops or the child exceeds
+`max_memory`."""
 
 # The child sets `sys.path` before importing buquet, which may not be on the default path.
 _CHILD_PROGRAM = (
@@ -153,8 +154,10 @@ class Child:
         if excess := finished.memory_excess:
             logger.warning("A child process has reached max_memory (%s); replacing it.", excess)
         # An interrupt may have struck inside a library, and left it in any state.
-        if was_interrupted or finished.has_leftover_processes or excess:
+        if was_interrupted or finished.has_leftover_processes:
             self.stop(REPLACED_CHILD_EXIT_SECONDS)
+        elif excess:
+            self.stop(CHILD_SHUTDOWN_HOOKS_SECONDS)
         # The interrupt was a cancellation, not a timeout. It counts even if the handler caught it.
         if was_interrupted and not attempt.is_interrupted:
             raise CancelledError(attempt.claim.task.id)
