@@ -151,6 +151,17 @@ class Child:
             self.stop(REPLACED_CHILD_EXIT_SECONDS)
             raise ChildKilledOnShutdown
         was_interrupted = self._kill_at < math.inf
+        self._stop_unless_reusable(finished, was_interrupted=was_interrupted)
+        # The interrupt was a cancellation, not a timeout. It counts even if the handler caught it.
+        if was_interrupted and not attempt.is_interrupted:
+            raise CancelledError(attempt.claim.task.id)
+        if finished.failure is not None:
+            raise finished.failure.rebuild(handler)
+        return finished.output
+
+    def _stop_unless_reusable(
+        self, finished: AttemptResultMessage, *, was_interrupted: bool
+    ) -> None:
         if excess := finished.memory_excess:
             logger.warning("A child process has reached max_memory (%s); replacing it.", excess)
         # An interrupt may have struck inside a library, and left it in any state.
@@ -158,12 +169,6 @@ class Child:
             self.stop(REPLACED_CHILD_EXIT_SECONDS)
         elif excess:
             self.stop(CHILD_SHUTDOWN_HOOKS_SECONDS)
-        # The interrupt was a cancellation, not a timeout. It counts even if the handler caught it.
-        if was_interrupted and not attempt.is_interrupted:
-            raise CancelledError(attempt.claim.task.id)
-        if finished.failure is not None:
-            raise finished.failure.rebuild(handler)
-        return finished.output
 
     def _supervise(self, attempt: TimedAttempt, timeout_at: float) -> AttemptResultMessage:
         claim = attempt.claim
