@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from hypothesis import settings
+from hypothesis import given, settings, strategies
 
 from buquet import Queue, Registry, connect
 from buquet.cli.output import show
@@ -45,11 +45,19 @@ pytest_plugins = [
 settings.register_profile("buquet", deadline=None, derandomize=True, max_examples=50)
 settings.load_profile("buquet")
 
-# Thousands of tests and their modules never go away. Freezing them would confuse Hypothesis.
+# With the default thresholds, most tests would pay for several garbage collections.
 gc.set_threshold(30_000, 20, 20)
 
 # Whoever imports the part for Django needs it, such as the tests of all docstrings.
 os.environ.setdefault("DJANGO_SETTINGS_MODULE", "tests.contrib.django.project.settings")
+
+
+def pytest_collection_finish() -> None:
+    """Freeze the collected tests and their modules, or each garbage collection would walk them."""
+    # At its first test, Hypothesis searches the heap for its own objects, and must find them.
+    given(strategies.none())(lambda _: None)()
+    gc.collect()
+    gc.freeze()
 
 
 def pytest_terminal_summary(terminalreporter: Any) -> None:
