@@ -70,6 +70,8 @@ def test_lists_sweeps_prunes_and_copies_of_0_6_work_beside_a_journal(queue, envi
 @pytest.mark.parametrize("stop", ["terminate", "kill"])
 def test_a_list_has_the_tasks_of_a_worker_of_0_6(queue, environment, tmp_path, stop):
     since = queue.now()
+    # A bucket's times have whole seconds, so tasks of one second may be listed in any order.
+    await_true(lambda: queue.now() > since + timedelta(seconds=2))
 
     def check():
         assert [each.id for each in queue.list("completed", "old", since=since)] == [task.id]
