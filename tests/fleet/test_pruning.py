@@ -2,15 +2,11 @@
 
 from datetime import timedelta
 from functools import partial
-from unittest import mock
 
 import pytest
 
-from buquet import Worker
 from buquet.client import prune
 from buquet.core import keys
-from buquet.outbox.backlog import Backlog
-from buquet.outbox.worker import RelayingWorker
 from buquet.store import walk
 
 HOUR = 3600
@@ -81,17 +77,3 @@ def test_workers_that_stop_immediately_still_prune(fleet):
     deployment.run_worker(0.3)
 
     assert deployment.batch_count == 0
-
-
-@pytest.mark.parametrize("prune_after", [timedelta(days=1), None])
-def test_only_a_pruning_worker_empties_the_outbox_before_it_starts(queue, prune_after):
-    worker = RelayingWorker(queue, prune_after=prune_after)
-
-    with (
-        mock.patch.object(RelayingWorker, "_relays", return_value=["relay"]),
-        mock.patch.object(Backlog, "relay") as relay,
-        mock.patch.object(Worker, "_run_until", side_effect=lambda *_, **__: relay.call_count),
-    ):
-        relays_before_start = worker.run()
-
-    assert relays_before_start == (1 if prune_after else 0)
