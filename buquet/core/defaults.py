@@ -1,9 +1,9 @@
 """Records which fields of a task's input or output were left to their defaults.
 
 The JSON always contains every field, so this is kept separately, as bit flags for each field:
-`FIELD_UNSET_BIT`, `FIELD_IS_DEFAULT_BIT`, `FIELD_DERIVABLE_BIT` and `HAD_PYDANTIC_TYPES_BIT`. In
-memory, a `DictWithFieldFlags` carries the flags of its fields. In the store, they are a note: a
-short string beside the payload, which compresses one byte for each field.
+`FIELD_UNSET_BIT` and the constants that follow it. In memory, a `DictWithFieldFlags` carries the
+flags of its fields. In the store, they are a note: a short string beside the payload, which
+compresses one byte for each field.
 
 If an input has `TypedText`, a second part of its note compresses one byte for each string.
 """
@@ -31,6 +31,10 @@ the key of a unique task is computed."""
 HAD_PYDANTIC_TYPES_BIT = 8
 """A bit flag on a payload's field: before encoding, its value held instances of pydantic's URL or
 date types, rather than plain strings."""
+OVERRIDES_ANNOTATION_BIT = 16
+"""A bit flag on an argument: its sender had an annotation such as `str`, and still passed a value
+such as a UUID. Without it, an annotated parameter gets plain text, which programs for 0.12 expect
+from a sender without annotations."""
 
 MAX_NOTE_CHARS = 32 * 1024
 """The length limit of the note that lists a payload's defaulted fields. It is limited because each

@@ -10,12 +10,15 @@ from functools import partial
 from types import SimpleNamespace
 from typing import Any, get_args, get_origin, get_type_hints
 
+from buquet.core import payload
 from buquet.core.defaults import (
     HAD_PYDANTIC_TYPES_BIT,
+    OVERRIDES_ANNOTATION_BIT,
     DictWithFieldFlags,
     members,
     with_flags_from_note,
 )
+from buquet.core.typed_text import TypedText
 from buquet.errors import HandlerOutdated, InvalidPayload
 from buquet.values import hints, round_trip
 from buquet.values.decode import decode_as_sent
@@ -71,6 +74,8 @@ class Annotations:
         """The annotations by parameter name, as they are written."""
         self._unresolved: dict[str, str] = {}
         """Why an annotation can't be resolved, by parameter name."""
+        self._unannotated: set[str] = set()
+        """The parameters that have no annotation, or `Any`."""
         for parameter in signature.parameters.values():
             name = _KWARGS_KEY if parameter.kind is parameter.VAR_KEYWORD else parameter.name
             self._add(name, parameter.annotation, function)
@@ -88,6 +93,8 @@ class Annotations:
                 key: Any if hints.has_only_json_types(it) else it for key, it in found.items()
             }
             self._declared |= found
+            if hint is Any or annotation is inspect.Parameter.empty:
+                self._unannotated.add(name)
         except Exception as error:  # noqa: BLE001 -- an annotation can be any expression
             self._hints[name] = Any
             self._unresolved[name] = str(error)
@@ -118,7 +125,7 @@ class Annotations:
                 with suppress(NameError):
                     hint = hints.field_hints(schema).get(name, Any)
             try:
-                document[name] = round_trip.encode_argument(
+                document[name], is_restored = round_trip.encode_argument(
                     value, hint, place, losses, is_strict=is_schema
                 )
                 flags[name] = round_trip.pydantic_scalars_flag(value, document[name], hint)
@@ -131,6 +138,8 @@ class Annotations:
                     f"is not JSON, and its annotation can't be resolved: {self._unresolved[name]}. "
                     "Define or import the type at the top level of the module",
                 ) from error
+            if not is_restored and self._contradicts_annotation(name, document[name]):
+                flags[name] |= OVERRIDES_ANNOTATION_BIT
         return DictWithFieldFlags(document, flags) if any(flags.values()) else document
 
     def lost_subclass_warnings(self, arguments: Mapping[str, Any], path: str) -> Iterator[str]:
@@ -168,10 +177,15 @@ class Annotations:
         arguments = {}
         errors = []
         with_scalars = members(input, HAD_PYDANTIC_TYPES_BIT)
+        overriding = members(input, OVERRIDES_ANNOTATION_BIT)
+        has_note = type(input) is DictWithFieldFlags  # without one, no string has a type
         for name, value in input.items():
+            is_text = (
+                has_note and name not in overriding and self._contradicts_annotation(name, value)
+            )
             try:
                 arguments[name] = decode_as_sent(
-                    value,
+                    payload.copy(value) if is_text else value,
                     self._hint(name),
                     f"input.{name}",
                     has_pydantic_scalars=name in with_scalars,
@@ -194,6 +208,13 @@ class Annotations:
         except Misfit as error:
             kind = NewerResult if isinstance(error, UnknownMember) else InvalidPayload
             raise kind(error.path, error.reason) from error.__cause__
+
+    def _contradicts_annotation(self, name: str, value: Any) -> bool:
+        """Return whether an argument records types that its annotation doesn't ask it to."""
+        key = name if name in self._hints else _KWARGS_KEY
+        if key in self._unannotated or not payload.contains(value, TypedText):
+            return False
+        return not round_trip.marked_types(self._declared.get(key, Any))
 
     def _hint(self, name: str) -> Any:
         return self._hints.get(name, self._hints.get(_KWARGS_KEY, Any))

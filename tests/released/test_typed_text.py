@@ -9,7 +9,7 @@ import pytest
 from buquet import Registry, Worker
 from buquet.client import capture
 from buquet.outbox import rows
-from tests.released.code import released_package, run_program
+from tests.released.code import ROOT, released_package, run_program
 
 ID = UUID(int=7)
 
@@ -113,3 +113,44 @@ def test_0_12_passes_text_where_an_annotated_parameter_was_given_another_type(ta
     printed = run_program(released_package("aedc7271"), ANNOTATED_WORKER, url)
 
     assert printed == repr([str(ID), "YQ=="])
+
+
+UNANNOTATED_PRODUCER = """
+import sys
+from datetime import date
+from uuid import UUID
+from buquet import Registry, connect
+
+tasks = Registry()
+tasks.bind(connect(sys.argv[1]))
+show = tasks.task("show")(lambda id, details, plain, **more: None)
+show.submit(UUID(int=7), {"day": date(2030, 1, 31)}, UUID(int=7), data=b"a")
+"""
+
+WORKER_WITH_JSON_ANNOTATIONS = """
+import sys
+from buquet import Registry, Worker, connect
+
+tasks = Registry()
+
+
+@tasks.task("show")
+def show(id: str, details: dict, plain, **more: str):
+    print(repr([id, details, plain, more]))
+
+
+Worker(connect(sys.argv[1]), tasks).drain()
+"""
+
+
+@pytest.mark.parametrize("producer", ["0.12", "current"])
+def test_annotated_worker_gets_text_from_an_unannotated_producer_as_on_0_12(url, producer):
+    packages = {"0.12": released_package("aedc7271"), "current": ROOT}
+    printed = {}
+
+    for name, worker in packages.items():
+        run_program(packages[producer], UNANNOTATED_PRODUCER, url)
+        printed[name] = run_program(worker, WORKER_WITH_JSON_ANNOTATIONS, url)
+
+    assert printed["0.12"] == repr([str(ID), {"day": "2030-01-31"}, ID, {"data": "YQ=="}])
+    assert printed["current"] == printed["0.12"]

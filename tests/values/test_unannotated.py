@@ -14,9 +14,11 @@ import pytest
 from hypothesis import strategies as st
 
 from buquet import InvalidPayload, Limit, Queue, Registry, UniqueConflict, Worker
+from buquet.client import capture
 from buquet.client.query.by_sql import sql
 from buquet.client.query.stats import Tally
 from buquet.core import defaults, keys
+from buquet.outbox import rows
 from buquet.store.memory import MemoryStore
 from buquet.testing import assert_submitted
 from tests.fuzz.effort import for_examples
@@ -157,6 +159,34 @@ def test_annotation_with_only_json_types_accepts_the_same_values(tasks, annotati
 
     for value in VALUES:
         assert received(tasks, show.submit(value, other=value)) == repr([value, {"other": value}])
+
+
+def test_annotated_value_keeps_its_type_in_a_resubmit_a_schedule_and_the_outbox(tasks):
+    @tasks.task("show")
+    def show(value: str):
+        return repr(value)
+
+    queue = tasks.queue
+    first = finished(tasks, show.submit(ID))
+    queue.schedules.save("daily", show.prepare(ID), cron="@daily")
+    columns, _ = rows.encode(capture.capture(queue, show.prepare(ID)).item, queue.now())
+    row = rows.Row(1, queue.now(), "default", "show", "", columns["call"], "", None)
+
+    for task in (queue.resubmit(first.id), queue.schedules.trigger("daily")):
+        assert received(tasks, task) == repr(ID)
+    assert rows.decode(row, queue.intake)[0].note == first.input_defaults
+
+
+def test_queued_values_arrive_after_annotations_that_name_their_types_are_added(tasks):
+    task = declare(tasks).submit(ID, data=[b"a"])
+    newer = Registry()
+    newer.bind(tasks.queue)
+
+    @newer.task("show")
+    def show(value: UUID, data: list[bytes]):
+        return repr([value, data])
+
+    assert received(newer, task) == repr([ID, [b"a"]])
 
 
 @dataclass
