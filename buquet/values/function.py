@@ -10,7 +10,6 @@ from functools import partial
 from types import SimpleNamespace
 from typing import Any, get_args, get_origin, get_type_hints
 
-from buquet.core import payload
 from buquet.core.defaults import (
     HAD_PYDANTIC_TYPES_BIT,
     OVERRIDES_ANNOTATION_BIT,
@@ -18,9 +17,8 @@ from buquet.core.defaults import (
     members,
     with_flags_from_note,
 )
-from buquet.core.typed_text import TypedText
 from buquet.errors import HandlerOutdated, InvalidPayload
-from buquet.values import hints, round_trip
+from buquet.values import hints, round_trip, scalars
 from buquet.values.decode import decode_as_sent
 from buquet.values.encode import encode
 from buquet.values.hints import Misfit, UnknownMember, error_to_report
@@ -138,7 +136,7 @@ class Annotations:
                     f"is not JSON, and its annotation can't be resolved: {self._unresolved[name]}. "
                     "Define or import the type at the top level of the module",
                 ) from error
-            if not is_restored and self._contradicts_annotation(name, document[name]):
+            if (is_schema or not is_restored) and self._unnamed_types(name, document[name]):
                 flags[name] |= OVERRIDES_ANNOTATION_BIT
         return DictWithFieldFlags(document, flags) if any(flags.values()) else document
 
@@ -180,12 +178,11 @@ class Annotations:
         overriding = members(input, OVERRIDES_ANNOTATION_BIT)
         has_note = type(input) is DictWithFieldFlags  # without one, no string has a type
         for name, value in input.items():
-            is_text = (
-                has_note and name not in overriding and self._contradicts_annotation(name, value)
-            )
+            follows_annotation = has_note and name not in overriding
+            as_text = self._unnamed_types(name, value) if follows_annotation else ()
             try:
                 arguments[name] = decode_as_sent(
-                    payload.copy(value) if is_text else value,
+                    scalars.unmark(value, as_text) if as_text else value,
                     self._hint(name),
                     f"input.{name}",
                     has_pydantic_scalars=name in with_scalars,
@@ -209,12 +206,12 @@ class Annotations:
             kind = NewerResult if isinstance(error, UnknownMember) else InvalidPayload
             raise kind(error.path, error.reason) from error.__cause__
 
-    def _contradicts_annotation(self, name: str, value: Any) -> bool:
-        """Return whether an argument records types that its annotation doesn't ask it to."""
+    def _unnamed_types(self, name: str, value: Any) -> set[type]:
+        """Return the types that an argument records, if its annotation doesn't expect them."""
         key = name if name in self._hints else _KWARGS_KEY
-        if key in self._unannotated or not payload.contains(value, TypedText):
-            return False
-        return not round_trip.marked_types(self._declared.get(key, Any))
+        if key in self._unannotated or not (recorded := scalars.recorded_types(value)):
+            return set()
+        return recorded.difference(round_trip.marked_types(self._declared.get(key, Any)))
 
     def _hint(self, name: str) -> Any:
         return self._hints.get(name, self._hints.get(_KWARGS_KEY, Any))

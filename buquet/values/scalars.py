@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from base64 import b64decode, b64encode
+from collections.abc import Collection
 from datetime import date, datetime, time, timedelta
 from decimal import Context, Decimal
 from typing import Any
@@ -11,7 +12,7 @@ from uuid import UUID
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from buquet.core import payload, times
-from buquet.core.typed_text import TypedText
+from buquet.core.typed_text import TypedText, type_codes
 from buquet.values import hints
 
 TYPE_BY_CODE = {1: UUID, 2: datetime, 3: date, 4: time, 5: Decimal, 6: bytes}
@@ -71,6 +72,22 @@ def read(value: Any, kind: Any) -> Any:
     except (ValueError, TypeError, ArithmeticError, LookupError, OSError):  # the last two: zones
         pass
     raise hints.invalid_value(kind)
+
+
+def recorded_types(value: Any) -> set[type]:
+    """Return the types for which the `TypedText` in a payload stands."""
+    codes = set(type_codes(value))
+    return {kind for code, kind in TYPE_BY_CODE.items() if code in codes}
+
+
+def unmark(value: Any, kinds: Collection[type]) -> Any:
+    """Return a copy of a payload in which the `TypedText` for these types is plain text."""
+
+    def convert(part: Any) -> Any:
+        is_kept = type(part) is TypedText and TYPE_BY_CODE.get(part.type_code) not in kinds
+        return part if is_kept else payload.copy(part)
+
+    return payload.copy(value, convert)
 
 
 def restore_marked(value: Any) -> Any:

@@ -260,6 +260,30 @@ def test_bytes_work_as_the_annotation_of_an_argument_and_a_result(tasks, annotat
     assert repr(function.result(task)) == repr(value)
 
 
+def test_bytes_in_an_annotation_restore_no_other_type_from_an_unannotated_producer(tasks):
+    task = declare(tasks).submit({"name": ID, "content": b"a"})
+    annotated = Registry()
+    annotated.bind(tasks.queue)
+
+    @annotated.task("show")
+    def show(value: Attachment):
+        return repr(value)
+
+    assert received(annotated, task) == repr(Attachment(str(ID), b"a"))
+
+
+def test_bytes_that_only_a_schema_names_arrive_under_a_json_annotation(tasks):
+    @dataclass
+    class Mail:
+        attachment: Attachment
+
+    @tasks.task(input_schema=Mail)
+    def send(attachment: dict):
+        return repr(attachment["content"])
+
+    assert received(tasks, send.submit({"name": "a", "content": b"a"})) == "b'a'"
+
+
 def test_bytes_are_refused_as_keys(tasks):
     with pytest.raises(InvalidPayload, match="has the key b'a'"):
         echo(tasks, dict[bytes, int]).submit({b"a": 1})
