@@ -193,6 +193,8 @@ class Witness(MemoryStore):
         factory=lambda: defaultdict(dict)
     )
     """When the tasks of each run of a schedule were made; by its name, and when the run is due."""
+    _due_late: dict[str, datetime] = field(factory=dict)
+    """When each run that was stored late was due, by task id. Its wait counts from then."""
     _changes: dict[str, list[datetime]] = field(factory=lambda: defaultdict(list))
     """When each schedule was saved, and when it was changed."""
     _schedules: dict[str, Schedule] = field(factory=dict)
@@ -515,6 +517,8 @@ class Witness(MemoryStore):
         if task.id in tasks:
             raise Violation(f"schedule: {task.id} was deleted, and is stored again")
         tasks[task.id] = task.created_at
+        if due < task.created_at:
+            self._due_late[task.id] = due
         changes = self._changes[name][1:]
         was_changed = any(timedelta(0) <= due - at <= PLANNED_AHEAD for at in changes)
         if len(tasks) > 1 and not was_changed:
@@ -542,7 +546,8 @@ class Witness(MemoryStore):
             raise Violation(f"index: {key} is used again")
         wanted.add(key)
         wait = timedelta(microseconds=int(new.tail[8:] or "0", 16))
-        if wait and wait > self.now() + UNSURE - min(task.created_at for task in new.tasks):
+        starts = (self._due_late.get(task.id, task.created_at) for task in new.tasks)
+        if wait and wait > self.now() + UNSURE - min(starts):
             raise Violation(f"index: {key} shows a longer wait than any of its tasks has had")
         # A dependent gets its key before it marks its dependencies, and is brought forward after.
         may_be_old = self.is_late or (old is None and bool(new.waiting))
