@@ -74,7 +74,7 @@ class WholeInputParameters:
         if not isinstance(schema, type):
             return input
         with warn_of_losses(self._name) as losses:
-            return round_trip.encode_argument(input, schema, path, losses, is_strict=True).document
+            return round_trip.encode_argument(input, schema, path, losses, is_strict=True)
 
     def losses(self, input: Any, path: str) -> list[str]:  # noqa: ARG002 -- for subclasses
         """Return a warning for each dict or list subclass that would arrive as a plain one."""

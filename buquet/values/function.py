@@ -123,7 +123,7 @@ class Annotations:
                 with suppress(NameError):
                     hint = hints.field_hints(schema).get(name, Any)
             try:
-                document[name], is_restored = round_trip.encode_argument(
+                document[name] = round_trip.encode_argument(
                     value, hint, place, losses, is_strict=is_schema
                 )
                 flags[name] = round_trip.pydantic_scalars_flag(value, document[name], hint)
@@ -136,7 +136,7 @@ class Annotations:
                     f"is not JSON, and its annotation can't be resolved: {self._unresolved[name]}. "
                     "Define or import the type at the top level of the module",
                 ) from error
-            if (is_schema or not is_restored) and self._unnamed_types(name, document[name]):
+            if self._unnamed_types(name, document[name]):
                 flags[name] |= OVERRIDES_ANNOTATION_BIT
         return DictWithFieldFlags(document, flags) if any(flags.values()) else document
 
