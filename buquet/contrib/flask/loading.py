@@ -18,7 +18,7 @@ from click.core import ParameterSource
 from flask import Flask
 from flask.cli import ScriptInfo
 
-logger = logging.getLogger("buquet.contrib.flask")
+logger = logging.getLogger(__name__)
 
 SITE_COMMAND_VARIABLE = "BUQUET_FLASK_COMMAND"
 """The environment variable with the options of a site's own command, if any were given."""

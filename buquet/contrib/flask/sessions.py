@@ -1,21 +1,16 @@
-"""Keeps a Flask app's tasks apart from the sessions of SQLAlchemy that their callers have.
-
-These rules are frozen: programs depend on each of them, and each new case would change some.
-"""
+"""Keeps a Flask app's tasks apart from the sessions of SQLAlchemy that their callers have."""
 
 from __future__ import annotations
 
 import gc
-import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from functools import wraps
 from inspect import getattr_static
 from typing import Any
-from weakref import WeakSet
+from weakref import WeakValueDictionary
 
-from attrs import define
-from flask import current_app, has_app_context
-from sqlalchemy import event, inspect, orm
+from sqlalchemy import inspect, orm
 from sqlalchemy.engine import Connection, Engine
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.orm import Session, scoped_session
@@ -25,19 +20,39 @@ from buquet.contrib.sqlalchemy import this_thread, transaction_of
 from buquet.contrib.sqlalchemy.outbox import logger
 from buquet.events.hooks import submit_scope
 
-_spared: WeakSet[Session] = WeakSet()
-"""Sessions that have left their scope, but stay open until their caller's transaction ends."""
-
-_of_extension: WeakSet[Session] = WeakSet()
-"""Sessions that have served as `db.session`. Once closed, they look like any new session."""
+_scoped_sessions: WeakValueDictionary[int, scoped_session[Any]] = WeakValueDictionary()
+"""Every `scoped_session` of this process, by its id."""
 
 
-@event.listens_for(Session, "after_transaction_create")
-def _note_session_of_extension(session: Session, _: object) -> None:
-    if has_app_context():
-        scoped = _scoped_session_of(current_app.extensions.get("sqlalchemy"))
-        if scoped is not None and _current_session(scoped) is session:
-            _of_extension.add(session)
+def track(sessions: Iterable[scoped_session[Any]]) -> None:
+    """Protect these sessions from the teardown that follows a task or a hook."""
+    _scoped_sessions.update({id(scoped): scoped for scoped in sessions})
+
+
+def _track_all() -> None:
+    """Track each `scoped_session`, or a teardown could remove it and discard a view's rows.
+
+    SQLAlchemy lists none, has no event for them, and doesn't link a session to its scope.
+    """
+    initialize = scoped_session.__init__
+
+    @wraps(initialize)
+    def initialize_and_track(scoped: scoped_session[Any], *args: Any, **kwargs: Any) -> None:
+        initialize(scoped, *args, **kwargs)
+        track([scoped])
+
+    scoped_session.__init__ = initialize_and_track  # type: ignore[method-assign, assignment]
+    kinds = (scoped_session, *scoped_session.__subclasses__())
+    track(each for each in gc.get_referrers(*kinds) if type(each) in kinds)
+
+
+_track_all()
+
+
+def _values_of(objects: WeakValueDictionary[int, Any]) -> list[Any]:
+    """Return the values of a dictionary to which other threads may be adding."""
+    values = [reference() for reference in objects.valuerefs()]
+    return [value for value in values if value is not None]
 
 
 def _scoped_session_of(db: object) -> scoped_session[Any] | None:
@@ -49,74 +64,54 @@ def _scoped_session_of(db: object) -> scoped_session[Any] | None:
     return session if isinstance(session, scoped_session) else None
 
 
-@define
-class ScopedSessions:
-    """The `scoped_session` objects of an app. Its methods take its Flask-SQLAlchemy as `db`."""
+def engines_of(app: object, db: Any, sessions: Iterable[scoped_session[Any]]) -> set[Engine]:
+    """Return the engines of an app's Flask-SQLAlchemy `db`, and of its other sessions."""
+    # `db.engines` needs an app context, whose teardown would close the caller's sessions.
+    engines_by_app = getattr(db, "_app_engines", {})
+    binds = list(engines_by_app.get(app, {}).values())
+    for scoped in [*sessions, _scoped_session_of(db)]:
+        if scoped is None:
+            continue
+        options = getattr(scoped.session_factory, "kw", {})
+        binds.append(options.get("bind"))
+        if options.get("binds"):
+            binds.extend(options["binds"].values())
+    return {bind for bind in binds if isinstance(bind, Engine)}
 
-    _named: Iterable[scoped_session[Any]] | None
-    """Those that `init_app` was given."""
-    _found: WeakSet[scoped_session[Any]] | None = None
-    """Those that the search of the heap has found, if it was needed."""
 
-    def _known(self, db: Any) -> set[scoped_session[Any]]:
-        known = set(self._named or ())
-        scoped = _scoped_session_of(db)
-        if scoped is not None:
-            known.add(scoped)
-        return known
+@contextmanager
+def keeping_apart(app_context: AbstractContextManager[object], db: Any) -> Iterator[None]:
+    """Enter an application context, whose code and teardown leave the caller's sessions alone.
 
-    def _all(self, db: Any) -> set[scoped_session[Any]]:
-        known = self._known(db)
-        if self._named is None and self._found is None and _may_have_others_than(known):
-            self._found = _search_heap()
-        return known.union(self._found or ())
-
-    def engines(self, db: Any, app: object) -> set[Engine]:
-        """Return the engines of Flask-SQLAlchemy 3, and of the named sessions."""
-        # `db.engines` needs an app context, whose teardown would close the caller's sessions.
-        engines_by_app = getattr(db, "_app_engines", {})
-        binds = list(engines_by_app.get(app, {}).values())
-        for scoped in self._known(db):
-            options = getattr(scoped.session_factory, "kw", {})
-            binds.append(options.get("bind"))
-            if options.get("binds"):
-                binds.extend(options["binds"].values())
-        return {bind for bind in binds if isinstance(bind, Engine)}
-
-    @contextmanager
-    def keeping_apart(self, app_context: AbstractContextManager[object], db: Any) -> Iterator[None]:
-        """Enter an application context, whose code and teardown leave the caller's sessions alone.
-
-        A task or a hook may run in a view's thread, and so in the scope of the view's session. It
-        gets a new session, unless the caller has uncommitted writes. Then it borrows the caller's,
-        as its own could wait forever for the caller's locks, or roll back a shared connection.
-        """
-        callers = {}
-        for scoped in self._all(db):
-            if (session := _current_session(scoped)) is not None:
-                callers[scoped] = session
-
-        def end_new_sessions() -> None:
-            for scoped in self._all(db) - callers.keys():
-                _end_session(scoped)
-
-        commits = getattr(this_thread, "commits", 0)
-        with ExitStack() as after_teardown, app_context, ExitStack() as before_teardown:
-            if submit_scope.get():  # or the next task would take them for its caller's
-                after_teardown.callback(end_new_sessions)
-            for scoped, session in callers.items():
-                if _current_session(scoped) is not session:  # each app context has its own
-                    before_teardown.enter_context(_sparing_flushed_rows(scoped, session))
+    A task or a hook may run in a view's thread, and so in the scope of the view's session. It
+    gets a new session, unless the caller has uncommitted writes. Then it borrows the caller's,
+    as its own could wait forever for the caller's locks, or roll back a shared connection.
+    """
+    callers = _current_sessions(db)
+    commits = getattr(this_thread, "commits", 0)
+    with ExitStack() as after_teardown, app_context, ExitStack() as before_teardown:
+        if submit_scope.get():  # or the next task would take them for its caller's
+            after_teardown.callback(_end_sessions_other_than, callers)
+        for scoped, session in callers.items():
+            if _current_session(scoped) is not session:  # each app context has its own
+                before_teardown.enter_context(_sparing_flushed_rows(scoped, session))
+            else:
+                after_teardown.callback(scoped.registry.set, session)
+                if _must_be_lent(session):
+                    before_teardown.callback(scoped.registry.clear)
+                    before_teardown.enter_context(_dropping_failed_work(session))
                 else:
-                    after_teardown.callback(scoped.registry.set, session)
-                    if _must_be_lent(session):
-                        before_teardown.callback(scoped.registry.clear)
-                        before_teardown.enter_context(_dropping_failed_work(session))
-                    else:
-                        scoped.registry.clear()
-                        after_teardown.callback(_show_changes, session, commits)
-                        after_teardown.callback(_end_session, scoped)
-            yield
+                    scoped.registry.clear()
+                    after_teardown.callback(_show_changes, session, commits)
+                    after_teardown.callback(_end_session, scoped)
+        yield
+
+
+def _current_sessions(db: Any) -> dict[scoped_session[Any], Session]:
+    if (scoped_of_db := _scoped_session_of(db)) is not None:
+        track([scoped_of_db])  # `gc.freeze` may have hidden it
+    found = {scoped: _current_session(scoped) for scoped in _values_of(_scoped_sessions)}
+    return {scoped: session for scoped, session in found.items() if session is not None}
 
 
 def _current_session(scoped: scoped_session[Any]) -> Session | None:
@@ -163,7 +158,8 @@ def _sqlite_writes(session: Session, pools: Any = StaticPool | SingletonThreadPo
 
 def has_writes_in_memory() -> bool:
     """Return whether any session has uncommitted writes in an in-memory database."""
-    return any(map(_sqlite_writes, live_sessions()))
+    sessions = _values_of(orm.session._sessions)  # noqa: SLF001 -- the list of `close_all_sessions`
+    return any(map(_sqlite_writes, sessions))
 
 
 @contextmanager
@@ -179,7 +175,6 @@ def _sparing_flushed_rows(scoped: scoped_session[Any], callers: Session) -> Iter
         are_only_callers = writes and writes == _sqlite_writes(callers)
         if are_only_callers and not (scoped.new or scoped.dirty or scoped.deleted):
             transaction_of(callers).sessions_to_close.append(scoped())
-            _spared.add(scoped())
             scoped.registry.clear()
 
 
@@ -215,6 +210,12 @@ def _end_session(scoped: scoped_session[Any]) -> None:
         scoped.remove()
 
 
+def _end_sessions_other_than(kept: Container[scoped_session[Any]]) -> None:
+    for scoped in _values_of(_scoped_sessions):
+        if scoped not in kept:
+            _end_session(scoped)
+
+
 def _show_changes(callers: Session, commits_before: int) -> None:
     """If a task or a hook has committed, let the caller's objects show its changes."""
     if getattr(this_thread, "commits", 0) <= commits_before:
@@ -240,39 +241,3 @@ def warn_of_small_pools(engines: Iterable[Engine], needed: int) -> None:
                 engine.url,
                 engine.pool.size() + overflow,
             )
-
-
-def _is_in_use(session: Session) -> bool:
-    is_of_fixture = isinstance(session.bind, Connection)
-    return is_of_fixture or session.in_transaction() or bool(session.identity_map)
-
-
-def live_sessions() -> list[Session]:
-    """Return the sessions of all threads."""
-    references = orm.session._sessions.valuerefs()  # noqa: SLF001 -- the list of `close_all_sessions`
-    sessions = [reference() for reference in references]
-    return [session for session in sessions if session is not None]
-
-
-def _may_have_others_than(known: Iterable[scoped_session[Any]]) -> bool:
-    """Return whether a session exists that may belong to another `scoped_session` than these."""
-    extension_class = getattr(sys.modules.get("flask_sqlalchemy.session"), "Session", ())
-    others = set(live_sessions())
-    for scoped in known:
-        session_by_scope = scoped.registry.registry
-        if isinstance(session_by_scope, dict):
-            others.difference_update(session_by_scope.copy().values())
-    for session in others:
-        if not isinstance(session, extension_class):
-            return True
-        # The closed sessions of earlier requests live until they are collected.
-        is_closed = session in _of_extension and not _is_in_use(session)
-        if not is_closed and session not in _spared:
-            return True
-    return False
-
-
-def _search_heap() -> WeakSet[scoped_session[Any]]:
-    """Find every `scoped_session`. SQLAlchemy lists none, and apps keep them anywhere."""
-    kinds = (scoped_session, *scoped_session.__subclasses__())
-    return WeakSet(each for each in gc.get_referrers(*kinds) if type(each) in kinds)

@@ -9,7 +9,6 @@ import warnings
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import ContextVar
-from unittest.mock import Mock
 
 import pytest
 import sqlalchemy
@@ -31,7 +30,7 @@ from buquet import (
     Worker,
     connect,
 )
-from buquet.contrib.flask import Buquet
+from buquet.contrib.flask import Buquet, sessions  # noqa: F401 -- it searches the heap once
 from buquet.contrib.sqlalchemy import Outbox, submit_on_commit
 from buquet.store import MemoryStore
 from buquet.testing import FakeClock, FaultyStore
@@ -486,12 +485,6 @@ def test_a_task_does_not_roll_back_its_caller_in_a_database_in_memory(kind):
     engine.dispose()
 
 
-def test_in_memory_database_with_flushed_rows_needs_no_heap_search(heap_search):
-    test_a_task_does_not_roll_back_its_caller_in_a_database_in_memory("extension")
-
-    assert not heap_search.called
-
-
 @pytest.mark.parametrize(("end", "rows"), [("commit", {1, 2}), ("flush", set())])
 def test_a_task_has_its_own_session_of_the_extension_in_a_database_in_memory(end, rows):
     site = Site(create_engine("sqlite://"), "extension", BUQUET_IMMEDIATE="eager")
@@ -666,14 +659,6 @@ def test_a_worker_warns_of_a_small_pool_of_its_app(tmp_path, caplog, kind, overf
     assert repr(unused.url) not in caplog.text
 
 
-@pytest.fixture
-def heap_search(monkeypatch):
-    """A search that finds nothing, as after `gc.freeze`."""
-    sqlalchemy.orm.session._sessions.clear()  # those that earlier tests have left
-    monkeypatch.setattr(gc, "get_referrers", Mock(return_value=[]))
-    return gc.get_referrers
-
-
 def view_with_hook(site, number):
     """Add a row, cause a hook in this thread, and commit. Return the request's session."""
     expired = []
@@ -686,14 +671,24 @@ def view_with_hook(site, number):
         return site.session()
 
 
-@pytest.mark.parametrize("kind", ["extension", "named"])
-def test_a_view_keeps_its_rows_without_a_search_of_the_heap(sqlite, site, heap_search, kind):
+@pytest.mark.parametrize("kind", ["extension", "named", "scoped"])
+def test_a_view_keeps_its_rows_without_a_search_of_the_heap(sqlite, site, monkeypatch, kind):
+    monkeypatch.delattr(gc, "get_referrers")  # it finds nothing after `gc.freeze`
     site = site(kind)
 
-    _not_yet_collected = view_with_hook(site, 1)
+    view_with_hook(site, 1)
+
+    assert saved(sqlite) == {1}
+
+
+def test_a_view_keeps_its_rows_in_a_session_that_is_created_after_the_first_hook(sqlite, site):
+    site = site("scoped")
+    view_with_hook(site, 1)
+    site.session = scoped_session(sessionmaker(sqlite))
+
     view_with_hook(site, 2)
 
-    assert (saved(sqlite), heap_search.call_count) == ({1, 2}, 0)
+    assert saved(sqlite) == {1, 2}
 
 
 def test_a_view_keeps_its_rows_after_the_session_of_the_extension_is_replaced(sqlite, site):
@@ -709,7 +704,6 @@ def test_a_view_keeps_its_rows_after_the_session_of_the_extension_is_replaced(sq
 
 
 def test_a_view_keeps_its_rows_in_an_unnamed_session_from_the_extensions_factory(sqlite, site):
-    sqlalchemy.orm.session._sessions.clear()  # those of earlier tests would prompt the search
     site = site("extension")
     site.session = scoped_session(site.session.session_factory)
     site.app.teardown_appcontext(lambda _: site.session.remove())
@@ -731,48 +725,35 @@ def test_a_view_keeps_its_rows_in_a_thread_that_is_named_like_a_workers(sqlite, 
     assert saved(sqlite) == {1}
 
 
-def test_a_worker_does_not_search_the_heap(site, heap_search):
-    site = site("scoped")
-    sessions = []
-    for register in (site.buquet.on_startup, site.buquet.on_failed, site.buquet.on_shutdown):
-        register(lambda *_: sessions.append(site.session()))
-    with site.app.app_context():
-        site.buquet.queue.submit_many([site.job.prepare(1)] * 2, max_retries=0)
-
-    site.buquet.worker(site.app, threads=1).run(burst=True)
-
-    assert (len(sessions), heap_search.call_count) == (3, 0)
-
-
-APP_WITHOUT_SEARCH = """
+APP_WITH_EARLY_SESSION = """
 import gc
-from flask import Flask
 from sqlalchemy.orm import scoped_session, sessionmaker
+
+session = scoped_session(sessionmaker())
+
+from flask import Flask
 from buquet.contrib.flask import Buquet
 
-del gc.get_referrers
-session = scoped_session(sessionmaker())
-session.begin()
 app = Flask("shop")
-app.config["BUQUET_PATH"] = "queue.db"
+app.config["BUQUET_URL"] = "memory:"
+app.teardown_appcontext(lambda _: session.remove())
 buquet = Buquet(app)
-buquet.on_startup(lambda: None)
+job = buquet.task("job")(lambda: None)
+buquet.on_cancelled(lambda _: print("hook"))
+gc.freeze()
 
-@buquet.task("job", isolate=True)
-def job(): ...
+with app.test_request_context():
+    views = session()
+    buquet.queue.cancel(job.submit().id)
+    print(session() is views)
 """
 
 
 @pytest.mark.long
-def test_the_processes_of_a_command_do_not_search_the_heap(tmp_path):
-    (tmp_path / "app.py").write_text(APP_WITHOUT_SEARCH)
-    command = [sys.executable, "-m", "flask", "buquet", "worker", "--burst"]
-    with connect(path=tmp_path / "queue.db") as queue:
-        task = queue.submit("job", {})
+def test_a_view_keeps_a_session_that_is_older_than_the_extension_and_frozen():
+    printed = subprocess.check_output([sys.executable, "-c", APP_WITH_EARLY_SESSION], text=True)
 
-        subprocess.run(command, cwd=tmp_path, check=True, timeout=60)
-
-        assert queue.get(task.id).status == "completed"
+    assert printed.split() == ["hook", "True"]
 
 
 def test_a_startup_hook_keeps_the_session_of_the_program_that_runs_the_worker(sqlite, site):
@@ -787,10 +768,10 @@ def test_a_startup_hook_keeps_the_session_of_the_program_that_runs_the_worker(sq
     assert saved(sqlite) == {1}
 
 
-@pytest.mark.parametrize("sessions", [scoped_session(sessionmaker()), [sessionmaker()]])
-def test_only_scoped_sessions_can_be_named(sessions):
+@pytest.mark.parametrize("named", [scoped_session(sessionmaker()), [sessionmaker()]])
+def test_only_scoped_sessions_can_be_named(named):
     with pytest.raises(TypeError, match="must be a list of scoped_session"):
-        Buquet().init_app(Flask("shop"), sessions=sessions)
+        Buquet().init_app(Flask("shop"), sessions=named)
 
 
 @pytest.mark.parametrize("run", [Worker.drain, lambda worker: worker.run(burst=True)])
