@@ -26,7 +26,7 @@ def run(*arguments):
 
 here = Path.cwd()
 (here / "buquet.toml").write_text("")
-(here / "input.json").write_text('"李 é"', "utf-16")  # as `>` of PowerShell 5 writes it
+(here / "input.json").write_text('"李 é"', "utf-8-sig")  # as PowerShell 5 writes UTF-8
 (here / "tasks.jsonl").write_text('{"type": "echo", "input": "many"}\n')
 assert run("config", "path") == str(here / "buquet.toml")
 run("config", "show")

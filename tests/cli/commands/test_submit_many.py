@@ -3,6 +3,7 @@ import json
 import os
 import sys
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -92,21 +93,23 @@ def test_a_key_with_another_input_is_refused_and_the_stored_task_is_named(
     assert "The key 'k' belongs to task" in result.stderr
 
 
-def test_piped_lines_are_submitted_in_chunks(
-    environment: dict[str, str], queue: Queue, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.mark.parametrize(("last", "cause"), [(b"{}", "line 2,001"), (b'"Zo\xeb"', "UTF-8")])
+def test_a_bad_line_late_in_a_pipe_submits_nothing(environment, queue, monkeypatch, last, cause):
     reader, writer = os.pipe()
-    os.write(writer, b'{"type": "a"}\n' * submit.LINES_PER_CHUNK + b"{}\n")
-    os.close(writer)
     shown, told = io.StringIO(), io.StringIO()
 
-    with os.fdopen(reader) as pipe:
+    def write():
+        with os.fdopen(writer, "wb") as pipe:
+            pipe.write(b'{"type": "a"}\n' * 2 * submit.LINES_PER_CHUNK + last)
+
+    with os.fdopen(reader) as pipe, ThreadPoolExecutor() as pool:
+        pool.submit(write)
         monkeypatch.setattr(sys, "stdin", pipe)
         code = run_with(environment, "submit-many", "-", stdout=shown, stderr=told)
 
     assert code == 2
-    assert "from line 1,001 on" in told.getvalue()
-    assert len(shown.getvalue().split()) == len(list(queue.list())) == submit.LINES_PER_CHUNK
+    assert cause in told.getvalue()
+    assert (shown.getvalue(), list(queue.list())) == ("", [])
 
 
 def test_a_terminal_shows_how_many_tasks_there_are(

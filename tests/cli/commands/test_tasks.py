@@ -81,14 +81,18 @@ def test_submit_warns_of_a_task_that_is_too_late_already(cli: Cli) -> None:
     assert "will never run" in result.stderr
 
 
-@pytest.mark.parametrize("command", [["submit", "-t", "a", "-i", "-"], ["submit-many", "-"]])
-def test_text_in_another_encoding_is_called_that(cli: Cli, command: list[str]) -> None:
-    given = '{"type": "a", "input": "José"}'.encode("latin-1")
+@pytest.mark.parametrize("encoding", ["cp1252", "utf-16", "utf-16-le", "utf-16-be", "utf-32"])
+@pytest.mark.parametrize("command", ["submit -t a -i -", "submit-many -", "cancel -"])
+def test_text_in_another_encoding_is_called_that_and_changes_nothing(cli, queue, command, encoding):
+    task = queue.submit("a")
+    name = "José" if encoding == "cp1252" else "Jo"  # ASCII in UTF-16 is also valid UTF-8
+    text = f"{task.id},{name}" if "cancel" in command else f'{{"type": "a", "input": "{name}"}}'
 
-    result = cli(*command, input=given)
+    result = cli(*command.split(), input=text.encode(encoding))
 
     assert result.exit_code == 2
     assert "not valid UTF-8" in result.stderr
+    assert list(queue.list()) == [task]
 
 
 @pytest.mark.parametrize(
