@@ -8,7 +8,7 @@ DJANGO_PREFIX = "django:"
 """The prefix of the task types of `django.tasks`. All functions of a Django queue share a type."""
 
 QUEUE_SEPARATOR = ":::"
-"""It has only characters of a task type, so that earlier versions can prune and copy such tasks."""
+"""It has only characters of a task type, so that the result is a valid type in keys."""
 
 
 def type_in_queue(task_type: str, queue_name: str | None) -> str:

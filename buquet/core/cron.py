@@ -54,7 +54,7 @@ _FIELDS = (
 
 
 def to_standard_cron(line: Any, timezone: Any) -> tuple[Any, Any]:
-    """Rewrite a cron expression and time zone in standard syntax, which older workers can read.
+    """Rewrite a cron expression and time zone in standard syntax, in which a schedule stores them.
 
     For example, `monday` becomes `mon`, and a `TZ=` prefix becomes the time zone. Invalid values
     are returned unchanged, for `parse_cron` and `zone` to reject.

@@ -71,7 +71,7 @@ class Owners:
         for schedule in others:
             mark = fingerprint(schedule)
             was_mine = before.get(schedule.name) == mark
-            # Older versions of buquet record no owner.
+            # The schedule may have been stored before owners were recorded.
             lacks_owner = schedule.is_declared and schedule.name not in owned
             if was_mine or (lacks_owner and schedule.task_type in new.task_types):
                 dropped[schedule.name] = mark

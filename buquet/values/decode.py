@@ -32,8 +32,8 @@ _converts_pydantic_scalars = ContextVar("refines", default=True)
 def decode_as_sent(value: Any, hint: Any, path: str, *, has_pydantic_scalars: bool) -> Any:
     """Like `decode`, but let the caller turn off conversion to pydantic's URL and date types.
 
-    `has_pydantic_scalars` says whether the sender passed instances of those types. Version 0.2
-    accepted only strings for them, so a function that was sent a string relies on getting one.
+    `has_pydantic_scalars` says whether the sender passed instances of those types. If it passed
+    a string, the function gets that string, which conversion could change.
     """
     token = _converts_pydantic_scalars.set(has_pydantic_scalars)
     try:

@@ -330,8 +330,6 @@ OPTIONS = {
     "anyway": {"on_dependency_failure": "run"},
 }
 
-RUNNER, RUN, QUEUE = "worker.execute.runner", "worker.run", "client.hooks"
-
 
 class End(NamedTuple):
     """A way to end, its reports, and the scripts that lead to it, with their transitions."""
@@ -349,7 +347,7 @@ TABLE = [
         "completed",
         "the handler returned",
         "on_success",
-        [f"INFO {RUN}"],
+        ["INFO"],
         True,
         {
             "submit drain": "complete",
@@ -362,7 +360,7 @@ TABLE = [
         "failed",
         "an exception, a timeout, an invalid output or a killed child process",
         "on_error on_failed",
-        [f"ERROR {RUNNER}", f"INFO {RUN}"],
+        ["ERROR", "INFO"],
         True,
         {
             "submit drain:give_up": "fail",
@@ -378,7 +376,7 @@ TABLE = [
         "failed",
         "the store refused the result",
         "on_error on_failed",
-        ["ERROR worker.claim.claimed_batch", f"INFO {RUN}"],
+        ["ERROR", "INFO"],
         True,
         {
             "last submit drain:refuse": "retry",
@@ -388,7 +386,7 @@ TABLE = [
         "failed",
         "too many reschedules, or an hour without newer code",
         "on_failed",
-        [f"ERROR {RUNNER}", f"INFO {RUN}"],
+        ["ERROR", "INFO"],
         True,
         {
             "no_reschedules submit drain:postpone": "reschedule",
@@ -400,7 +398,7 @@ TABLE = [
         "failed",
         "its worker was lost",
         "on_failed",
-        [f"ERROR {RUN}"],
+        ["ERROR"],
         True,
         {
             "last submit lose later drain": "settle recover",
@@ -417,7 +415,7 @@ TABLE = [
         "expired",
         "it never ran",
         "on_expired",
-        [f"INFO {QUEUE}"],
+        ["INFO"],
         False,
         {
             "ttl submit later drain": "settle",
@@ -436,7 +434,7 @@ TABLE = [
         "expired",
         "an attempt failed, too late for a retry",
         "on_error on_expired",
-        [f"ERROR {RUNNER}", f"INFO {QUEUE}"],
+        ["ERROR", "INFO"],
         True,
         {
             "ttl backoff submit drain:throw": "retry",
@@ -449,7 +447,7 @@ TABLE = [
         "expired",
         "its worker was lost, or its retry did not start in time",
         "on_expired",
-        [f"ERROR {QUEUE}"],
+        ["ERROR"],
         True,
         {
             "ttl submit drain:throw | later sweep": "settle",
@@ -469,7 +467,7 @@ TABLE = [
         "expired",
         "in any other way after it ran",
         "on_expired",
-        [f"INFO {QUEUE}"],
+        ["INFO"],
         True,
         {
             "ttl submit drain:postpone": "reschedule",
@@ -482,7 +480,7 @@ TABLE = [
         "expired",
         "its only attempt was released or needed newer code",
         "on_expired",
-        [f"INFO {QUEUE}"],
+        ["INFO"],
         False,
         {
             "ttl submit interrupt:later,ctrl_c": "release",
@@ -494,7 +492,7 @@ TABLE = [
         "cancelled",
         "it never ran",
         "on_cancelled",
-        [f"INFO {QUEUE}"],
+        ["INFO"],
         False,
         {
             "submit cancel cancel": "cancel",
@@ -511,7 +509,7 @@ TABLE = [
         "cancelled",
         "the handler accepted the request, or rescheduled",
         "on_cancelled",
-        [f"INFO {RUN}"],
+        ["INFO"],
         True,
         {
             "submit drain:cancel,give_in": "accept_cancel",
@@ -523,7 +521,7 @@ TABLE = [
         "cancelled",
         "an attempt failed after the request",
         "on_error on_cancelled",
-        [f"WARNING {RUNNER}", f"INFO {RUN}"],
+        ["WARNING", "INFO"],
         True,
         {
             "submit drain:cancel,throw": "retry",
@@ -533,7 +531,7 @@ TABLE = [
         "cancelled",
         "between attempts, or its worker was lost",
         "on_cancelled",
-        [f"INFO {QUEUE}"],
+        ["INFO"],
         True,
         {
             "submit drain:throw | cancel": "cancel",
@@ -545,7 +543,7 @@ TABLE = [
         "cancelled",
         "its only attempt was released or needed newer code",
         "on_cancelled",
-        [f"INFO {RUN}"],
+        ["INFO"],
         False,
         {
             "submit interrupt:cancel,ctrl_c": "release",
@@ -670,9 +668,7 @@ def test_each_task_outcome_is_reported_once(scene, end, script, caplog):
         and (getattr(each, "task_id", None) == task.id or each.levelname == "ERROR")
         and getattr(each, "task_type", None) != "parent"
     ]
-    assert [
-        f"{each.levelname} {each.name.removeprefix('buquet.')}" for each in records
-    ] == end.lines
+    assert [each.levelname for each in records] == end.lines
     assert ("will be dropped" in caplog.text) == (":later,sweep" in script)
     if len(records) > 1 and (kind := ATTACHED.get(re.split("[:,]", script)[-1])):
         assert records[0].exc_info[0] is kind

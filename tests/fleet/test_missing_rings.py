@@ -56,7 +56,7 @@ def test_task_is_found_within_poll_max_after_new_workers_join(fleet, old, new):
     assert longest_wait(fleet) <= POLL_MAX + CLAIM
 
 
-@pytest.mark.parametrize("poll_max", [None, 60], ids=["of 0.4", "with another poll_max"])
+@pytest.mark.parametrize("poll_max", [None, 60], ids=["without poll_max", "with another poll_max"])
 def test_worker_does_not_rely_on_peers_with_different_poll_max(fleet, poll_max):
     fleet.start()
     fleet.run(0.5)

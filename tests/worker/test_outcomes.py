@@ -92,9 +92,7 @@ class Large:
 def test_locals_of_failed_handler_are_freed_immediately(
     world: World, caplog: pytest.LogCaptureFixture
 ) -> None:
-    caplog.set_level(
-        logging.CRITICAL, "buquet.worker.execute.runner"
-    )  # else it keeps the tracebacks
+    caplog.set_level(logging.CRITICAL, "buquet.events.reporter")  # else it keeps the tracebacks
     kept: list[weakref.ref[Large]] = []
     world.queue().submit_many([("job", number) for number in range(3)], max_retries=0)
     worker = Worker(world.queue(seed=2), check=False)
@@ -158,7 +156,7 @@ def logging_that_raises() -> Iterator[None]:
             raise OSError("The log is full.")
 
     broken = Broken()
-    logger = logging.getLogger("buquet.worker.execute.runner")
+    logger = logging.getLogger("buquet.events.reporter")
     logger.addFilter(broken)
     yield
     logger.removeFilter(broken)
@@ -229,7 +227,7 @@ def test_final_failure_logs_error_and_retry_logs_warning(
     world.clock.advance(seconds=2)
     worker.drain()
 
-    said = [each for each in caplog.records if each.name == "buquet.worker.execute.runner"]
+    said = [each for each in caplog.records if each.name == "buquet.events.reporter"]
     assert [each.levelname for each in said] == ["WARNING", "ERROR"]
     assert "failed on attempt 1 of 2, and will be retried in about 1s: " in said[0].message
     assert "failed permanently on attempt 2 of 2: ValueError: no" in said[1].message

@@ -32,7 +32,7 @@ def whole_since(store: Store, workers: Iterable[WorkerRecord]) -> datetime | Non
 
     Read `workers` first. A worker that leaves in between has left its trace by then.
     """
-    # Workers of 0.6 and copies write no records, and only they write these two objects.
+    # These objects show when changes were last made without records.
     traces = [_written_at(store, key) for key in (keys.STOPPED_WORKERS, keys.LAST_COPY)]
     gaps = [written_at + MODIFIED_TIME_TOLERANCE for written_at in traces if written_at]
     gaps += [worker.lease_expires_at for worker in workers if not worker.keeps_journal]

@@ -15,7 +15,7 @@ from buquet.errors import Contention, StoreUnavailable, SubmitUnclear
 from buquet.events.hooks import has_caller
 from buquet.worker import TaskContext
 
-logger = logging.getLogger("buquet.contrib.celery")
+logger = logging.getLogger(__name__)
 
 _Result = TypeVar("_Result")
 

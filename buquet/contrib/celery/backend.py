@@ -27,7 +27,7 @@ from buquet.core.model import Task, TaskStatus
 from buquet.core.timing import ended_at
 from buquet.errors import BuquetError, InvalidPayload, TaskNotFound
 
-logger = logging.getLogger("buquet.contrib.celery")
+logger = logging.getLogger(__name__)
 
 Meta = dict[str, Any]
 """A state in Celery's format, with its time in epoch seconds as `at`. A forgotten one has only

@@ -14,7 +14,7 @@ from buquet.contrib.celery import records
 from buquet.core.iterables import as_tuple
 from buquet.errors import ConfigurationError
 
-logger = logging.getLogger("buquet.contrib.celery")
+logger = logging.getLogger(__name__)
 
 
 def refuse(what: str, advice: str) -> NoReturn:

@@ -14,7 +14,7 @@ from buquet.contrib.celery.execution import CRASH_RETRIES
 from buquet.core.retry import RetryPolicy
 from buquet.errors import ConfigurationError
 
-logger = logging.getLogger("buquet.contrib.celery")
+logger = logging.getLogger(__name__)
 
 NO_TIME_LIMIT_SECONDS = 365 * 86400
 

@@ -19,7 +19,7 @@ from buquet.contrib.celery.execution import HOSTNAME
 from buquet.events.hooks import submit_scope
 from buquet.worker.worker import in_isolated_child
 
-logger = logging.getLogger("buquet.contrib.celery")
+logger = logging.getLogger(__name__)
 
 _NO_EVENTS = "buquet sends no events, so use `buquet dashboard` instead of Flower."
 _ONLY_JSON = "buquet stores only JSON."

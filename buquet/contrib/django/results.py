@@ -33,7 +33,7 @@ RETURN_VALUE_ERROR_SUBJECT = "The return value"
 _NON_JSON_RESULT_ERROR = re.compile(
     f"(PermanentError|InvalidPayload): {RETURN_VALUE_ERROR_SUBJECT} is not JSON"
 )
-"""Matches the error for a result that is not JSON. Workers up to 0.3 store `InvalidPayload`."""
+"""Matches the error for a result that is not JSON. Up to 0.3, it was `InvalidPayload`."""
 
 _ERROR_LOCATION = re.compile(r" \([^()]+\)\Z")
 """Matches the file and line at the end of a stored error."""

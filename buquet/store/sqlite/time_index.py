@@ -1,6 +1,6 @@
 """The SQL indexes of batches by their last change, which keep lists quick among many tasks.
 
-Queries give the same answers without them, and earlier versions keep them up to date unawares.
+Queries give the same answers without them.
 """
 
 from __future__ import annotations
