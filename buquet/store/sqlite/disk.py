@@ -5,12 +5,13 @@ from __future__ import annotations
 import math
 import os
 import re
+import secrets
 import shutil
 import sqlite3
 import struct
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from attrs import frozen
@@ -55,6 +56,22 @@ LOCAL_FILESYSTEMS = frozenset(
     {"ext2", "ext3", "ext4", "xfs", "btrfs", "bcachefs", "zfs", "f2fs", "tmpfs", "overlay"}
 )
 """The types whose locks the kernel keeps itself. Other types might grant one lock twice."""
+
+
+def create_private(path: Path) -> None:
+    """Create an empty file that other users can't read. SQLite gives its log the same mode.
+
+    It gets its name through a link, because closing a file under its real name would drop the
+    locks that another thread has taken on it meanwhile.
+    """
+    with suppress(OSError):  # another process was first, or SQLite will report the cause
+        real = path.resolve()
+        draft = real.with_name(f".buquet-{secrets.token_hex(8)}")
+        draft.touch(0o640, exist_ok=False)
+        try:
+            os.link(draft, real)
+        finally:
+            draft.unlink()
 
 
 def require_space(connection: sqlite3.Connection, path: Path, size: int) -> None:

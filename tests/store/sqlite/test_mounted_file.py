@@ -39,7 +39,7 @@ def submit_and_examine(folder: Path, set_up: str) -> tuple[str, subprocess.Compl
     (folder / "host/queue.db").touch()
     (folder / "my app").mkdir()
     url = f"sqlite:///{folder}/my app/queue.db"
-    script = f'{set_up} && "$0" -c "$1" "$2" 2>log && "$0" -m buquet doctor --url "$2"'
+    script = f'{set_up} && "$0" -c "$1" "$2" 2>log; "$0" -m buquet doctor --url "$2"'
     doctor = subprocess.run(
         [*with_own_mounts(), "sh", "-c", script, sys.executable, SUBMIT, url],
         cwd=folder,
@@ -58,12 +58,12 @@ def submit_and_examine(folder: Path, set_up: str) -> tuple[str, subprocess.Compl
     ],
     ids=["file", "symlink to a mounted file"],
 )
-def test_file_that_is_mounted_alone_logs_one_error_and_fails_doctor(tmp_path, set_up):
+def test_file_that_is_mounted_alone_is_refused_and_fails_doctor(tmp_path, set_up):
     log, doctor = submit_and_examine(tmp_path, set_up)
 
-    (line,) = log.splitlines()
-    assert line.startswith("ERROR")
-    assert "Mount its directory" in line
+    assert "StoreUnsuitable" in log
+    assert "Mount its directory" in log
+    assert (tmp_path / "host/queue.db").stat().st_size == 0
     assert doctor.returncode == 1
     assert "fail\tdisk\t" in doctor.stdout
     assert "Mount its directory" in doctor.stdout
