@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import os
 import signal
 import subprocess
 import sys
 import threading
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -16,6 +17,7 @@ from typing import Any
 import pytest
 
 from buquet import (
+    CancelledError,
     ConfigurationError,
     PermanentError,
     Queue,
@@ -275,29 +277,55 @@ def test_a_cancel_request_reaches_the_handler_with_the_next_heartbeat(world: Wor
     assert world.queue().get(task.id).status is TaskStatus.CANCELLED
 
 
+def skip_bad_rows(context):
+    with suppress(Exception):
+        context.raise_if_cancelled()
+    pytest.fail("The loop went on.")
+
+
+def swallow_everything(context):
+    with suppress(BaseException):
+        context.raise_if_cancelled()
+
+
+def check_in_task_group(context):
+    async def check():
+        context.raise_if_cancelled()
+
+    async def main():
+        async with asyncio.TaskGroup() as group:
+            group.create_task(check())
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("has_swallowing_middleware", [False, True])
 @pytest.mark.parametrize(
-    ("reaction", "status", "warnings"),
-    [("swallow", "completed", 1), ("raise", "cancelled", 0), ("never check", "completed", 0)],
+    ("work", "status"),
+    [
+        (skip_bad_rows, "cancelled"),
+        (swallow_everything, "cancelled"),
+        (check_in_task_group, "cancelled"),
+        (lambda context: None, "completed"),
+    ],
 )
-def test_a_handler_that_swallows_its_cancel_is_warned_of(reaction, status, warnings, caplog):
+def test_a_task_that_has_seen_its_cancel_is_cancelled(work, status, has_swallowing_middleware):
     queue = Queue(MemoryStore())
     worker = Worker(queue)
+    if has_swallowing_middleware:
+        worker.middleware(lambda _: suppress(CancelledError))
 
-    @worker.task("import")
+    @worker.task("import", max_retries=0)
     def handler(input, context):
         queue.cancel(context.task.id)
-        try:
-            if reaction != "never check":
-                context.raise_if_cancelled()
-        except Exception:
-            if reaction == "raise":
-                raise
+        work(context)
 
     task = queue.submit("import")
+    dependent = queue.submit("import", depends_on=task, delay=60)
     worker.drain()
 
     assert queue.get(task.id).status == status
-    assert caplog.text.count(f"{task.id} (import) caught its CancelledError") == warnings
+    assert queue.get(dependent.id).status == ("pending" if status == "completed" else "cancelled")
 
 
 def test_a_worker_without_handlers_says_what_to_do() -> None:
