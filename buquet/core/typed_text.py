@@ -7,18 +7,31 @@ The types are stored in the input's note: see `core.defaults`.
 
 from __future__ import annotations
 
+from base64 import b64decode
 from collections.abc import Iterator
+from datetime import date, datetime, time
+from decimal import Context, Decimal
 from functools import cache
 from typing import Any
+from uuid import UUID
+from zoneinfo import ZoneInfo
 
 from buquet.core import payload
+
+TYPE_BY_CODE = {1: UUID, 2: datetime, 3: date, 4: time, 5: Decimal, 6: bytes}
+"""The types that need no annotation, by their stored codes. A datetime is also a date, so it must
+come first."""
+
+DECIMAL_CONTEXT = Context(prec=28)
+"""The `decimal` context for conversions. The application's own context is not used, since it may
+round values, or parse invalid text as NaN."""
 
 
 class TypedText(str):
     """The JSON string for a value of another type."""
 
     type_code: int
-    """The type's key in `values.scalars.TYPE_BY_CODE`."""
+    """The type's key in `TYPE_BY_CODE`."""
 
 
 def mark(text: str, type_code: int) -> str:
@@ -49,6 +62,40 @@ def with_marks(value: Any, codes: Iterator[int]) -> Any:
     if isinstance(value, list):
         return [with_marks(each, codes) for each in value]
     return mark(value, next(codes, 0)) if isinstance(value, str) else value
+
+
+def restore(value: Any) -> Any:
+    """Return a copy of a payload with the values that its `TypedText` stands for."""
+
+    def convert(part: Any) -> Any:
+        is_marked = type(part) is TypedText
+        return parse(part, TYPE_BY_CODE[part.type_code]) if is_marked else payload.copy(part)
+
+    return payload.copy(value, convert)
+
+
+def parse(text: str, kind: Any) -> Any:
+    """Return the value of a type, such as UUID or date, that is stored as this text."""
+    if kind is bytes:
+        return b64decode(text)
+    if issubclass(kind, Decimal):
+        return kind(Decimal(text, DECIMAL_CONTEXT))
+    return _parse_time(text, kind) if issubclass(kind, date | time) else kind(text)
+
+
+def _parse_time(text: str, kind: Any) -> Any:
+    text, _, name = text.partition("[")
+    moment = kind.fromisoformat(text)
+    if not name:
+        return moment
+    zone = ZoneInfo(name.removesuffix("]"))
+    if moment.tzinfo is None or not isinstance(moment, datetime):
+        return moment.replace(tzinfo=zone)
+    for fold in (0, 1):  # the offset says which of two equal clock times is meant
+        local = moment.replace(tzinfo=zone, fold=fold)
+        if local.utcoffset() == moment.utcoffset():
+            return local
+    return moment.astimezone(zone)  # the zone's rules have changed
 
 
 def canonical(value: Any) -> str:

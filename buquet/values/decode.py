@@ -14,7 +14,7 @@ from pathlib import PurePath
 from typing import Any, get_args
 
 from buquet.core import codec, defaults, payload
-from buquet.core.typed_text import TypedText
+from buquet.core.typed_text import TYPE_BY_CODE, TypedText
 from buquet.values import hints, models, scalars
 from buquet.values.encode import matches
 from buquet.values.hints import Form, Misfit, UnknownMember
@@ -211,7 +211,7 @@ def _read_union(value: Any, hint: Any) -> Any:
     members = [each for each in hints.union_members(hint) if each is not type(None)]
     if len(members) == 1:
         return decode(value, members[0])
-    is_named = type(value) is TypedText and scalars.TYPE_BY_CODE[value.type_code] in members
+    is_named = type(value) is TypedText and TYPE_BY_CODE[value.type_code] in members
     if is_named or hints.accepts_unconverted(hint, value):
         return value
     members = [

@@ -3,27 +3,18 @@
 from __future__ import annotations
 
 import sys
-from base64 import b64decode, b64encode
+from base64 import b64encode
 from collections.abc import Collection
-from datetime import date, datetime, time, timedelta
-from decimal import Context, Decimal
+from datetime import date, time, timedelta
+from decimal import Decimal
 from typing import Any
-from uuid import UUID
-from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
+from zoneinfo import ZoneInfoNotFoundError
 
 from buquet.core import payload, times
-from buquet.core.typed_text import TypedText, type_codes
+from buquet.core.typed_text import DECIMAL_CONTEXT, TYPE_BY_CODE, TypedText, parse, type_codes
 from buquet.values import hints
 
-TYPE_BY_CODE = {1: UUID, 2: datetime, 3: date, 4: time, 5: Decimal, 6: bytes}
-"""The types that need no annotation, by their stored codes. A datetime is also a date, so it must
-come first."""
-
 TYPES_WITHOUT_ANNOTATION = tuple(TYPE_BY_CODE.values())
-
-_DECIMAL_CONTEXT = Context(prec=28)
-"""The `decimal` context for conversions. The application's own context is not used, since it may
-round values, or parse invalid text as NaN."""
 
 
 def is_lazy_text(value: Any) -> bool:
@@ -43,7 +34,7 @@ def write(value: Any) -> str | float:
         return b64encode(value).decode()
     if isinstance(value, timedelta):
         span = times.seconds(value, what="A duration")
-        exact = Decimal(span // timedelta.resolution).scaleb(-6, _DECIMAL_CONTEXT)
+        exact = Decimal(span // timedelta.resolution).scaleb(-6, DECIMAL_CONTEXT)
         # A float has too few digits for the microseconds of centuries.
         return float(exact) if Decimal(str(float(exact))) == exact else str(exact)
     if isinstance(value, date | time):
@@ -57,14 +48,12 @@ def read(value: Any, kind: Any) -> Any:
     kind = hints.pydantic_scalar_class(kind) or kind
     try:
         if issubclass(kind, timedelta):
-            seconds = Decimal(str(value), _DECIMAL_CONTEXT).quantize(
-                Decimal("1e-6"), context=_DECIMAL_CONTEXT
+            seconds = Decimal(str(value), DECIMAL_CONTEXT).quantize(
+                Decimal("1e-6"), context=DECIMAL_CONTEXT
             )
-            return kind(microseconds=round(seconds.scaleb(6, _DECIMAL_CONTEXT)))
-        if issubclass(kind, Decimal):
-            return kind(Decimal(str(value), _DECIMAL_CONTEXT))
-        if isinstance(value, str):
-            return _parse_time(value, kind) if issubclass(kind, date | time) else kind(value)
+            return kind(microseconds=round(seconds.scaleb(6, DECIMAL_CONTEXT)))
+        if isinstance(value, str) or issubclass(kind, Decimal):
+            return parse(str(value), kind)
     except ZoneInfoNotFoundError:
         name = value.partition("[")[2].removesuffix("]")
         reason = f"is not a valid {kind.__name__} here: there is no time zone {name!r}"
@@ -94,8 +83,7 @@ def restore_marked(value: Any) -> Any:
     """Return the value that a `TypedText` stands for, and any other scalar as plain JSON."""
     if type(value) is not TypedText:
         return payload.copy(value)
-    kind = TYPE_BY_CODE[value.type_code]
-    return b64decode(value) if kind is bytes else read(value, kind)
+    return read(value, TYPE_BY_CODE[value.type_code])
 
 
 def zone_of(value: Any) -> object:
@@ -105,18 +93,3 @@ def zone_of(value: Any) -> object:
         return None
     offset = zone.utcoffset(None)
     return (getattr(zone, "key", None) or zone) if offset is None else offset
-
-
-def _parse_time(text: str, kind: Any) -> Any:
-    text, _, name = text.partition("[")
-    moment = kind.fromisoformat(text)
-    if not name:
-        return moment
-    zone = ZoneInfo(name.removesuffix("]"))
-    if moment.tzinfo is None or not isinstance(moment, datetime):
-        return moment.replace(tzinfo=zone)
-    for fold in (0, 1):  # the offset says which of two equal clock times is meant
-        local = moment.replace(tzinfo=zone, fold=fold)
-        if local.utcoffset() == moment.utcoffset():
-            return local
-    return moment.astimezone(zone)  # the zone's rules have changed

@@ -1,7 +1,5 @@
 """A value arrives equal or the user is told, however its task is declared, submitted and run."""
 
-from pathlib import Path
-
 import pytest
 from django.http import QueryDict
 from django.utils import translation
@@ -43,18 +41,16 @@ def test_unset_fields_stay_unset_however_they_are_run(app):
 
 
 @over(submit=IN_CODE)
-def test_a_lazy_string_is_translated_and_a_form_warns_of_its_repeated_values(app):
+def test_a_lazy_string_is_translated_and_a_form_with_repeated_values_is_refused(app):
     app.deploy()
     yes = translation.gettext_lazy("Yes")
 
-    with translation.override("de"), pytest.warns(LossyValueWarning) as told:
-        task = app.submit({"n": [{yes: yes}, QueryDict("tags=red&tags=blue&name=A")]})
+    with pytest.raises(InvalidPayload, match=r"n\[.\]\.tags has several values"):
+        app.submit({"n": [1, QueryDict("tags=red&tags=blue&name=A")]})
+    with translation.override("de"):
+        task = app.submit({"n": [{yes: yes}, QueryDict("tags=blue&name=A")]})
 
     assert app.run(task)[0].output == [{"Ja": "Ja"}, {"tags": "blue", "name": "A"}]
-    [warning] = told
-    assert str(warning.message).startswith(("job: ", "handle: "))
-    assert "n[*].tags has several values" in str(warning.message)
-    assert Path(warning.filename).match("contract/app.py")
 
 
 SIX_TYPES = """

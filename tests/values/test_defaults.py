@@ -18,7 +18,7 @@ from pydantic import (
 
 from buquet import LossyValueWarning, Registry, Worker
 from buquet.core import codec, defaults, transitions
-from buquet.core.model import changed
+from buquet.core.model import changed, input_with_field_flags
 from tests.values.shop import DAY, PRICE, GiftLine, Line, Paid, Sent, echo, finished
 
 
@@ -121,7 +121,7 @@ def test_stale_unset_field_flags_from_older_version_are_ignored(tasks):
     other = changed(task, input={"value": task.input["value"] | {"active": False}})
 
     def unset(each):
-        input = defaults.input_with_field_flags(changed(each, input_defaults=task.input_defaults))
+        input = input_with_field_flags(changed(each, input_defaults=task.input_defaults))
         return defaults.members(input["value"], defaults.FIELD_UNSET_BIT)
 
     assert [*map(unset, (task, replaced, other))] == [{"active", "tags"}, set(), set()]

@@ -147,7 +147,7 @@ def test_a_result_is_stored_whatever_its_annotation(tasks, hint):
     total.__annotations__["return"] = hint
     function = tasks.task(total)
 
-    assert function.result(finished(tasks, function.submit())) == {"2030-01-02": "1.50"}
+    assert function.result(finished(tasks, function.submit())) == {"2030-01-02": PRICE}
 
 
 def test_a_result_that_does_not_fit_its_annotation_is_kept_whole(tasks):
@@ -157,7 +157,7 @@ def test_a_result_that_does_not_fit_its_annotation_is_kept_whole(tasks):
 
     task = finished(tasks, best.submit())
 
-    assert task.result() == {"price": "1.50", "size": "s", "note": "Enjoy"}
+    assert task.result() == {"price": PRICE, "size": "s", "note": "Enjoy"}
     with pytest.raises(InvalidPayload, match=r"output\.note is not a field of Line"):
         best.result(task)
 
@@ -187,7 +187,7 @@ def test_schemas_know_typed_values(tasks, takes_arguments):
     worker.drain()
 
     stored = {"id": str(ID), "due": "2030-01-02", "amounts": {"19": "1.50"}}
-    assert task.input == tasks.queue.get(task.id).result() == stored
+    assert task.input == tasks.queue.get(task.id).output == stored
     for name, wrong in (("id", None), ("due", "soon"), ("amounts", {"all": "1"})):
         with pytest.raises(InvalidPayload, match=rf"input\.{name}"):
             tasks.queue.submit("bill", stored | {name: wrong})

@@ -289,12 +289,47 @@ def test_bytes_are_refused_as_keys(tasks):
         echo(tasks, dict[bytes, int]).submit({b"a": 1})
 
 
-def test_result_without_an_annotation_has_bytes_in_base64(tasks):
-    function = tasks.task("read")(lambda: {"data": b"\xff"})
+@pytest.mark.parametrize("padding", ["", "x" * 70_000], ids=["inline", "apart"])
+def test_a_result_keeps_its_types_in_a_join_a_copy_and_a_pickle(tasks, padding):
+    queue = tasks.queue
+    result = {"values": VALUES, "text": [str(ID), "1.50", padding]}
+    read = tasks.task("read")(lambda: result)
+    join = tasks.task("join")(lambda context: repr(context.dependencies[0].result()))
+    task = read.submit()
 
-    task = finished(tasks, function.submit())
+    joined = finished(tasks, join.using(depends_on=task).submit())
+    queue.copy_to(backup := Queue(MemoryStore()))
 
-    assert task.output == function.result(task) == {"data": "/w=="}
+    found = [
+        queue.wait(task.id),
+        backup.get(task.id),
+        pickle.loads(pickle.dumps(queue.get(task.id))),
+    ]
+    assert {repr(each.result()) for each in found} == {repr(read.result(found[0])), repr(result)}
+    assert joined.result() == repr(read.result(found[0])) == repr(result)
+    assert json.loads(json.dumps(found[0].output)) == found[0].output
+
+
+def test_a_resubmitted_task_has_the_types_of_its_new_result(tasks):
+    results = iter([PRICE, "1.50"])
+    task = tasks.task("read")(lambda: next(results)).submit()
+    first = finished(tasks, task)
+
+    second = finished(tasks, tasks.queue.resubmit(task.id))
+
+    assert (first.result(), second.result()) == (PRICE, "1.50")
+
+
+def test_a_result_keeps_more_types_than_an_argument_may_have(tasks, monkeypatch):
+    monkeypatch.setattr(defaults, "MAX_NOTE_CHARS", 10)
+    task = finished(tasks, tasks.task("read")(lambda: VALUES).submit())
+
+    assert repr(task.result()) == repr(VALUES)
+
+
+def test_a_plain_result_has_no_note(tasks):
+    task = finished(tasks, tasks.task("read")(lambda: ("1.50", {"a": 1})).submit())
+
     assert task.output_defaults == ""
 
 

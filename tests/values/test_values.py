@@ -108,7 +108,7 @@ def test_a_typed_value_is_stored_as_json_and_arrives_as_it_was(tasks, hint, valu
 
     task = finished(tasks, function.submit(value))
 
-    assert (task.input, task.result()) == ({"value": stored}, stored)
+    assert (task.input, task.output) == ({"value": stored}, stored)
     assert repr(function.received[0]) == repr(function.result(task)) == repr(value)
 
 
