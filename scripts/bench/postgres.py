@@ -23,11 +23,12 @@ TASKS_PER_STEP = 1000
 # The same writes as for single tasks, in bulk: the submit, the claim, the result and the cleanup.
 STEP = """
 CREATE TEMPORARY TABLE ids AS SELECT gen_random_uuid() AS id FROM generate_series(1, {count});
-INSERT INTO buquet SELECT '{entry}' || id, body, etag, now() FROM ids, sample;
-INSERT INTO buquet SELECT 'tasks/' || id || '.json', body, etag, now() FROM ids, sample;
-UPDATE buquet SET etag = 'finished'
+INSERT INTO buquet_queue.buquet SELECT '{entry}' || id, body, etag, now() FROM ids, sample;
+INSERT INTO buquet_queue.buquet
+    SELECT 'tasks/' || id || '.json', body, etag, now() FROM ids, sample;
+UPDATE buquet_queue.buquet SET etag = 'finished'
     WHERE key = ANY(ARRAY(SELECT 'tasks/' || id || '.json' FROM ids));
-DELETE FROM buquet WHERE key = ANY(ARRAY(SELECT '{entry}' || id FROM ids));
+DELETE FROM buquet_queue.buquet WHERE key = ANY(ARRAY(SELECT '{entry}' || id FROM ids));
 """
 
 
@@ -39,7 +40,11 @@ def run_one_task(server: Postgres, url: str) -> str:
         worker = Worker(queue)
         worker.task("mail")(len)
         worker.run(burst=True)
-    server.run(url, "CREATE TABLE sample AS SELECT body, etag FROM buquet WHERE key LIKE 'tasks/%'")
+    server.run(
+        url,
+        "CREATE TABLE sample AS SELECT body, etag FROM buquet_queue.buquet "
+        "WHERE key LIKE 'tasks/%'",
+    )
     return entry.key
 
 
@@ -64,12 +69,12 @@ def measure_polls(settings: Settings) -> Iterator[Figure]:
     with postgres_server() as server, connect(server.url()) as queue:
         url = server.url()
         entry = run_one_task(server, url)
-        server.run(url, "ALTER TABLE buquet SET (autovacuum_enabled = false)")
+        server.run(url, "ALTER TABLE buquet_queue.buquet SET (autovacuum_enabled = false)")
         yield _polls(queue, settings, "in a new queue")
 
         add_finished_tasks(server, url, entry, count)
         yield _polls(queue, settings, f"after {count:,} tasks, with no vacuum at all")
-        server.run(url, "VACUUM ANALYZE buquet")
+        server.run(url, "VACUUM ANALYZE buquet_queue.buquet")
         yield _polls(queue, settings, f"after {count:,} tasks and a vacuum")
 
         with psycopg.connect(url) as forgotten:
@@ -79,7 +84,7 @@ def measure_polls(settings: Settings) -> Iterator[Figure]:
             add_finished_tasks(server, url, entry, count - count // 10)
             yield _polls(queue, settings, f"after {count:,} tasks in an open transaction")
         yield _polls(queue, settings, "once that transaction has ended")
-        server.run(url, "VACUUM ANALYZE buquet")
+        server.run(url, "VACUUM ANALYZE buquet_queue.buquet")
         yield _polls(queue, settings, "after the next vacuum")
 
 

@@ -92,9 +92,9 @@ def test_tasks_expire_or_run_once_after_a_migration_and_a_restore(postgres, url,
     for step in ("init", "migrate", "upgrade"):
         run(f"flask db {step}")
     run_block(MOVING, "--file=backup.dump", tmp_path)
-    postgres.run(url, "DROP TABLE buquet, reminder, alembic_version")
+    postgres.run(url, "DROP TABLE buquet_queue.buquet, reminder, alembic_version")
     run("flask buquet worker --burst")  # too early, so its schedule collides with the dump's
-    assert postgres.run(url, "SELECT to_regclass('buquet')") == "buquet"
+    assert postgres.run(url, "SELECT to_regclass('buquet_queue.buquet')") == "buquet_queue.buquet"
     run_block(MOVING, '--dbname="$DATABASE_URL"', tmp_path)
     with connect(url) as queue:
         await_true(lambda: all(queue.get(each).is_expired_at(queue.now()) for each in late))
@@ -119,7 +119,12 @@ def test_a_copy_for_staging_has_the_apps_data_but_no_tasks(postgres, url, tmp_pa
 
     run_block(MOVING, "--exclude-table-data", tmp_path)
 
-    expected = {"customer": "1", "buquet": "0", "jobs.buquet": "0", "buquet_outbox": "0"}
+    expected = {
+        "customer": "1",
+        "buquet_queue.buquet": "0",
+        "jobs.buquet": "0",
+        "buquet_outbox": "0",
+    }
     counts = {table: postgres.run(staging, f"SELECT count(*) FROM {table}") for table in expected}
     assert counts == expected
     with connect(staging) as queue:

@@ -19,6 +19,7 @@ from buquet.cli.doctor.store_checks import (
     Level,
     chain_unless_failed,
     check_notifications,
+    check_privacy,
     examine_store,
     ok_or_problem,
 )
@@ -87,6 +88,7 @@ def examine_queue(queue: Queue) -> Iterator[Finding]:
 
     checks = {
         "notifications": check_notifications,
+        "privacy": check_privacy,
         "workers": _check_workers,
         "handlers": lambda _: _check_types_without_worker(queue, stats),
         "threads": lambda _: _check_threads(queue, stats),

@@ -26,7 +26,7 @@ def test_arrays_reach_the_server_unchanged(store, values):
     encoded = [value.encode() for value in values]
     query = "SELECT * FROM unnest($1::text[], $2::bytea[])"
 
-    rows = store._request("get", query, [text_array(values), bytea_array(encoded)])
+    rows = store._request("get", lambda _: query, [text_array(values), bytea_array(encoded)])
 
     assert rows == [(value, value) for value in encoded]
 

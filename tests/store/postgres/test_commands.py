@@ -77,7 +77,7 @@ def test_prune_deletes_finished_tasks(cli, postgres, url, queue):
     last_month = Queue(MemoryStore(FakeClock(queue.now() - timedelta(days=30))))
     last_month.cancel(last_month.submit("mail", "x" * 100_000).id)
     last_month.copy_to(queue)
-    postgres.run(url, "UPDATE buquet SET modified = now() - interval '30 days'")
+    postgres.run(url, "UPDATE buquet_queue.buquet SET modified = now() - interval '30 days'")
     waiting = queue.submit("other")
 
     result = cli("prune", "--older-than=7d", "--json")

@@ -73,7 +73,9 @@ def test_only_the_winners_of_a_group_change_their_entries(store):
     assert journal.read_start(store)
 
 
-@pytest.mark.parametrize("rival", ["DELETE FROM buquet", "UPDATE buquet SET etag = 'rival'"])
+@pytest.mark.parametrize(
+    "rival", ["DELETE FROM buquet_queue.buquet", "UPDATE buquet_queue.buquet SET etag = 'rival'"]
+)
 def test_a_group_loses_to_a_write_that_it_had_to_wait_for(postgres, url, store, rival):
     change = new_change(store, "a", if_match=store.put("a", b""), add=("entry",))
     waiting = "SELECT count(*) FROM pg_locks WHERE NOT granted"
@@ -123,12 +125,12 @@ def test_groups_are_bounded_by_count_and_size(store, requests, count, size, stat
 def test_one_refused_change_does_not_fail_its_group(postgres, url, store, trouble, monkeypatch):
     changes = [new_change(store, key, if_match=store.put(key, b"")) for key in "abcd"]
     if trouble == "constraint":
-        postgres.run(url, "ALTER TABLE buquet ADD CHECK (key <> 'b') NOT VALID")
+        postgres.run(url, "ALTER TABLE buquet_queue.buquet ADD CHECK (key <> 'b') NOT VALID")
     monkeypatch.setattr(bucket, "READ_TIMEOUT_SECONDS", 2)
 
     with psycopg.connect(url) as admin:
         if trouble == "lock":
-            admin.execute("SELECT FROM buquet WHERE key = 'b' FOR UPDATE")
+            admin.execute("SELECT FROM buquet_queue.buquet WHERE key = 'b' FOR UPDATE")
         answers = without_retries(lambda: store.commit_many(changes))
 
     assert isinstance(answers.pop(1), StoreError)
@@ -140,7 +142,7 @@ def test_an_outage_is_not_tried_again_for_each_change(postgres, url, store, requ
         url,
         """CREATE FUNCTION no_space() RETURNS trigger LANGUAGE plpgsql
             AS 'BEGIN RAISE disk_full; END';
-        CREATE TRIGGER no_space BEFORE INSERT ON buquet EXECUTE FUNCTION no_space()""",
+        CREATE TRIGGER no_space BEFORE INSERT ON buquet_queue.buquet EXECUTE FUNCTION no_space()""",
     )
     changes = [new_change(store, str(number)) for number in range(250)]
 

@@ -21,12 +21,12 @@ from tests.store.postgres.proxy import Proxy
 from tests.support.helpers import at_work, wait_until
 from tests.support.postgres import pgbouncer
 
-CHANNEL = "buquet:public.buquet"
+CHANNEL = "buquet:buquet_queue.buquet"
 
 
 def channels_of(queue):
     """Ask the server on which channels the heartbeats' connection listens."""
-    rows = as_heartbeat(queue.store._request)("get", "SELECT pg_listening_channels()", ())
+    rows = as_heartbeat(queue.store._request)("get", lambda _: "SELECT pg_listening_channels()", ())
     return sorted(channel.decode() for (channel,) in rows)
 
 
@@ -115,7 +115,7 @@ def test_workers_of_one_process_share_a_connection_until_the_last_stops(postgres
             queue.submit("mail")
             channels_of(queue)  # a heartbeat reads the notification from the socket
 
-            assert received(postgres, url, other, "buquet:public.other") == []
+            assert received(postgres, url, other, "buquet:buquet_queue.other") == []
             assert len(first.receive(30)) == len(second.receive(30)) == 1
         assert channels_of(queue) == [CHANNEL]
     assert channels_of(queue) == []

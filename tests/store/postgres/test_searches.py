@@ -45,7 +45,7 @@ def sqlite_copy(url, path):
     """Yield a SQLite queue with the same rows."""
     with connect(f"sqlite:///{path}") as copy, psycopg.connect(url) as source:
         copy.store.put("created", b"")
-        rows = source.execute("SELECT key, body, etag, modified FROM buquet")
+        rows = source.execute("SELECT key, body, etag, modified FROM buquet_queue.buquet")
         with closing(sqlite3.connect(path)) as file, file:
             file.executemany(
                 "INSERT INTO buquet_objects (key, body, etag, modified) VALUES (?, ?, ?, ?)",

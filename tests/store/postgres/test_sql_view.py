@@ -35,7 +35,7 @@ def test_view_shows_each_task_once(url, queue):
     registry.bind(queue)
     registry.task("send")(lambda to: None).using(queue_name="bulk").submit("ann")
 
-    for row in select(url, "SELECT * FROM buquet_tasks"):
+    for row in select(url, "SELECT * FROM buquet_queue.buquet_tasks"):
         task = queue.get(row["id"])
         del row["written_at"]
         assert (row.pop("headers") or {}) == task.headers
@@ -56,7 +56,7 @@ def test_view_replaces_only_characters_that_postgres_refuses(url, queue):
     worker.task("mail")(raising(ValueError("\udc80")))
     work(worker)
 
-    large, odd = select(url, "SELECT * FROM buquet_tasks ORDER BY name")
+    large, odd = select(url, "SELECT * FROM buquet_queue.buquet_tasks ORDER BY name")
 
     assert odd["input"] == ["\ufffd\ufffd", "\\u0000", "\\\ufffd", "😀"]
     assert (odd["status"], large["input"]) == ("failed", None)

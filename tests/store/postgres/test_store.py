@@ -26,7 +26,7 @@ from buquet.store import bucket, check_deleting, open_store
 from buquet.store.check import check_races
 from buquet.store.heartbeats import as_heartbeat
 from buquet.store.postgres.connection import Connection
-from buquet.store.postgres.store import CREATE_TABLE
+from buquet.store.postgres.table import CREATE_TABLE
 from buquet.testing import FakeClock
 from buquet.testing.conformance import ForkConformance, StoreConformance, at_once, new_change
 from scripts.bench.postgres import add_finished_tasks, run_one_task
@@ -87,11 +87,11 @@ def logged_in(url, login):
 
 def test_only_a_write_creates_the_table(postgres, url, store):
     assert (store.get("a"), store.list(""), store.delete_if("a", "1")) == (None, [], False)
-    assert postgres.run(url, "SELECT to_regclass('buquet')") == ""
+    assert postgres.run(url, "SELECT to_regnamespace('buquet_queue')") == ""
 
     store.put("a", b"1")
 
-    assert postgres.run(url, "SELECT key FROM buquet") == "a"
+    assert postgres.run(url, "SELECT key FROM buquet_queue.buquet") == "a"
 
 
 def test_queues_in_different_tables_are_separate(postgres, url):
@@ -122,6 +122,7 @@ def test_a_store_keeps_to_the_schema_in_which_it_found_or_created_its_table(post
     finder.close()
 
     assert creator.get("a").body == finder.get("a").body == b"1"
+    schema = schema.replace("public", "buquet_queue")
     postgres.run(url, f"DROP TABLE {schema}.buquet")
     finder.put("b", b"2")
     assert postgres.run(url, f"SELECT key FROM {schema}.buquet") == "b"
@@ -153,7 +154,7 @@ def test_ten_processes_start_together_on_an_empty_database(
     monkeypatch.setattr(bucket, "READ_TIMEOUT_SECONDS", 600)
     forking = multiprocessing.get_context("fork")
     processes = [forking.Process(target=queue.submit, args=("mail", n)) for n in range(10)]
-    admin.execute("CREATE TABLE buquet ()")  # holds them up until all ten are creating the table
+    admin.execute("CREATE SCHEMA buquet_queue")  # holds them up until all ten create the table
 
     for process in processes:
         process.start()
@@ -176,7 +177,7 @@ def test_the_manuals_sql_suffices_for_a_role_that_cannot_create_tables(postgres,
         worker.run(burst=True)
 
         assert queue.get(task.id).output == "HI"
-    assert script.startswith(CREATE_TABLE.format(table="buquet"))
+    assert CREATE_TABLE.format(table="buquet_queue.buquet") in script
 
 
 @pytest.mark.parametrize("options", [{}, {"idempotency_key": "a"}, {"unique": "a"}], ids=str)
@@ -223,12 +224,12 @@ def test_races_have_one_winner_in_a_serializable_database(url):
 
 
 def test_a_listing_reads_only_its_page_despite_finished_tasks_and_a_sudden_backlog(postgres, url):
-    entries = """INSERT INTO buquet SELECT 'ready/' || n, body, etag, now()
+    entries = """INSERT INTO buquet_queue.buquet SELECT 'ready/' || n, body, etag, now()
         FROM sample, generate_series({}, {}) AS n"""
     add_finished_tasks(postgres, url, run_one_task(postgres, url), 10_000)
-    postgres.run(url, "ALTER TABLE buquet SET (autovacuum_enabled = false)")
+    postgres.run(url, "ALTER TABLE buquet_queue.buquet SET (autovacuum_enabled = false)")
     postgres.run(url, entries.format(1, 350))
-    postgres.run(url, "VACUUM ANALYZE buquet")
+    postgres.run(url, "VACUUM ANALYZE buquet_queue.buquet")
     postgres.run(url, entries.format(351, 5000))
 
     def rows_read():
@@ -273,7 +274,7 @@ def test_statements_prepared_on_a_small_table_do_not_scan_it(postgres, url, stor
         return postgres.run(url, scans)
 
     store.put("a", b"")
-    postgres.run(url, "ANALYZE buquet")
+    postgres.run(url, "ANALYZE buquet_queue.buquet")
     scans_before = count_scans()
 
     for _ in range(10):
@@ -379,7 +380,7 @@ def test_heartbeats_continue_while_all_other_connections_are_blocked(
         return len(heartbeats)
 
     queue.store.put("locked", b"")
-    admin.execute("SELECT FROM buquet WHERE key = 'locked' FOR UPDATE")
+    admin.execute("SELECT FROM buquet_queue.buquet WHERE key = 'locked' FOR UPDATE")
     tasks = queue.submit_many([("block", number) for number in range(8)])
     with at_work(worker):
         with admin:
@@ -393,7 +394,7 @@ def test_heartbeats_continue_while_all_other_connections_are_blocked(
 
 def test_requests_do_not_pile_up_behind_a_locked_table(postgres, url, store, admin):
     store.put("a", b"")
-    admin.execute("LOCK TABLE buquet")
+    admin.execute("LOCK TABLE buquet_queue.buquet")
     impatient = open_store(url, give_up_after=0.3)
 
     for _ in range(5):
@@ -405,7 +406,7 @@ def test_requests_do_not_pile_up_behind_a_locked_table(postgres, url, store, adm
 
 def test_a_broken_request_leaves_the_heartbeat_connection_open(postgres, url, store, admin):
     as_heartbeat(store.put)("a", b"")
-    admin.execute("LOCK TABLE buquet")
+    admin.execute("LOCK TABLE buquet_queue.buquet")
     heartbeat_pid = postgres.run(url, CONNECTIONS.replace("count(*)", "pid"))
 
     with ThreadPoolExecutor() as threads:
@@ -459,7 +460,7 @@ def test_the_first_write_after_a_restart_is_not_unclear(postgres, store):
 
 def test_a_conditional_write_is_not_repeated_if_its_connection_breaks(postgres, url, store, admin):
     etag = store.put("a", b"1")
-    admin.execute("LOCK TABLE buquet")
+    admin.execute("LOCK TABLE buquet_queue.buquet")
 
     with ThreadPoolExecutor() as threads:
         write = threads.submit(store.put, "a", b"2", if_match=etag)
@@ -545,7 +546,7 @@ def test_a_role_without_privileges_on_the_table_is_denied(url, role, store):
 
     message = failure_of_submit(logged_in(url, f"{role}:hunter2"), StoreAccessDenied)
 
-    assert "permission denied for table buquet" in message
+    assert "permission denied for schema buquet_queue" in message
 
 
 @pytest.mark.long
