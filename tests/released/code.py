@@ -19,9 +19,9 @@ HERE = Path(__file__).parent
 ROOT = HERE.parent.parent
 
 
-def unpack(commit, folder):
+def unpack(commit, folder, *other_paths):
     """Put the package `buquet` of a commit into a folder, and return that folder."""
-    command = ["git", "archive", "--format=zip", commit, "buquet"]
+    command = ["git", "archive", "--format=zip", commit, "buquet", *other_paths]
     archive = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, check=True).stdout
     with zipfile.ZipFile(io.BytesIO(archive)) as files:
         files.extractall(folder)

@@ -6,12 +6,8 @@ import random
 import struct
 import sys
 from collections import OrderedDict, namedtuple
-from dataclasses import dataclass
-from datetime import UTC, date, datetime, time, timedelta
-from decimal import Decimal
-from enum import Enum, IntEnum, StrEnum
-from math import inf, isfinite, nan
-from uuid import UUID
+from enum import IntEnum, StrEnum
+from math import isfinite
 
 from buquet import Worker, connect
 
@@ -23,7 +19,6 @@ TEXTS = ["", "null", "1e+22", 'a "b" \\ /', "\x00\x1f\x7f\n\t", "żółć \u2028
 
 Color = StrEnum("Color", ["RED"])
 Level = IntEnum("Level", ["LOW"])
-Plain = Enum("Plain", ["ONE"])
 Pair = namedtuple("Pair", "left right")
 
 
@@ -35,18 +30,7 @@ class Number(float):
     pass
 
 
-@dataclass
-class Point:
-    x: int
-
-
 SUBCLASSED = [Color.RED, Level.LOW, Text("text"), Number(1e22), Pair(1, 2), OrderedDict(b=1, a=2)]
-
-NOT_JSON = [
-    *({1}, frozenset(), b"bytes", bytearray(1), Decimal("1.5"), UUID(int=1), Plain.ONE, Point(1)),
-    *(datetime(2030, 1, 2, tzinfo=UTC), date(2030, 1, 2), time(3), timedelta(1), 1j, range(1)),
-    *(nan, inf, 10**4300, "\ud800", {1: "key"}, {None: "key"}, {UUID(int=1): "key"}),
-]
 
 
 def draw(chance, depth=0):
@@ -96,44 +80,6 @@ def search(queue):
     return found
 
 
-def outcome_of(act, *arguments, **options):
-    try:
-        act(*arguments, **options)
-    except Exception as error:  # noqa: BLE001 -- it is recorded
-        return f"{type(error).__name__}: {error}"
-    return "accepted"
-
-
-class AcceptsAll:
-    def validate(self, value):
-        return True
-
-
-def refusals():
-    """Return the outcome of passing values that aren't JSON to everything that stores a value."""
-    queue = connect("memory:")
-    worker = Worker(queue)
-    outcomes = []
-    worker.task("checked", input_schema=AcceptsAll())(lambda input: None)
-
-    @worker.task("reports")
-    def report(input, context):
-        for value in NOT_JSON:
-            outcomes.append(outcome_of(context.report_progress, 0.5, data=[value]))
-
-    for value in NOT_JSON:
-        outcomes += [
-            outcome_of(queue.submit, "unknown", [value]),
-            outcome_of(queue.submit, "checked", {"value": value}),
-            outcome_of(queue.submit, "unknown", headers={"value": value}),
-            outcome_of(queue.submit, "unknown", unique=value),
-            outcome_of(queue.schedules.save, "daily", "unknown", [value], every=86400),
-        ]
-    queue.submit("reports")
-    worker.drain()
-    return outcomes
-
-
 def main():
     with connect(path=os.environ["PAYLOADS_QUEUE"]) as queue:
         ids = submit_all(queue)
@@ -144,7 +90,7 @@ def main():
         stored = [repr((task.input, task.output)) for task in map(queue.get, ids)]
         count = len(list(queue.list()))
         record = {"ids": ids, "stored": stored, "count": count, "found": search(queue)}
-    json.dump(record | {"refusals": refusals()}, sys.stdout)
+    json.dump(record, sys.stdout)
 
 
 if __name__ == "__main__":

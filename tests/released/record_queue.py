@@ -1,6 +1,6 @@
 """Fills a queue with one of everything, and prints its objects and what the API reports of it.
 
-It runs with the code of any release, so it uses only the public API, and asks what that offers.
+It runs with the code of the release that it records, so it uses only the public API.
 """
 
 import logging
@@ -15,13 +15,24 @@ import threading
 import time
 from contextlib import closing, suppress
 from datetime import timedelta
-from importlib.util import find_spec
-from inspect import signature
 
-from buquet import PermanentError, Queue, RescheduleError, RetryPolicy, Sweeper, Task, Worker
+import boto3
+import django
+import psycopg
+import sqlalchemy as sa
+from django.conf import settings
+from django.core.management import call_command
+from django.db import OperationalError, connection, transaction
+from moto import mock_aws
+from sqlalchemy.orm import Session
+
+from buquet import PermanentError, Queue, Registry, RescheduleError, RetryPolicy, Sweeper, Worker
 from buquet.store import open_store
 from buquet.testing import Crash, FakeClock, FaultyStore
+from tests.released import typed_app
 from tests.released.snapshots import LARGE, dumps, plain
+from tests.released.typed_app import ANN, BILL, UNANNOTATED, bill, greet, show
+from tests.support.postgres import postgres_programs, postgres_server
 
 socket.gethostname = lambda: "host"  # worker records would name this machine
 
@@ -29,15 +40,15 @@ clock = FakeClock(sleeping_advances=False)
 store = open_store(path="queue.db", clock=clock)
 queue = Queue(store, by="ann@host", chance=random.Random(1))
 ids = {}
-OUTBOX = "buquet.contrib.django.outbox"
-has_outbox = find_spec("buquet.contrib") and find_spec(OUTBOX)
-is_0_6_or_later = hasattr(Task, "declared_type")
-is_0_7_or_later = hasattr(Queue, "on_cancelled")
-is_0_8_or_later = find_spec("buquet.store.plugins") is not None
-is_0_9_or_later = hasattr(Task, "scheduled_for")
-is_0_10_or_later = is_0_9_or_later and find_spec("buquet.contrib.postgres") is not None
-is_0_11_or_later = is_0_10_or_later and find_spec("buquet.outbox") is not None
-is_0_12_or_later = is_0_11_or_later and find_spec("buquet.core.typed_text") is not None
+
+MIXED_CALLS = typed_app.prepare_mixed_values()
+ORDERED_CALLS = [
+    ("transfer", "first", {"order_key": "rows", "delay": timedelta(minutes=10)}),
+    ("transfer", "second", {"order_key": "rows", "idempotency_key": "second"}),
+    ("transfer", "second", {"order_key": "rows", "idempotency_key": "second"}),
+    ("transfer", "third", {"order_key": "rows", "priority": 9}),
+]
+"""For the outboxes. Without their order key, the last of these would run first."""
 
 
 def submit(name, task_type="mail", padding="", **options):
@@ -101,8 +112,7 @@ def run_tasks():
     submit("large completed", padding=LARGE)
     submit("large retrying", padding=LARGE, retry_policy=slowly)
     submit_batch("batch completed", "batch failed", "batch rescheduled")
-    if hasattr(queue, "schedules"):
-        submit("idempotent", idempotency_key="order-1")
+    submit("idempotent", idempotency_key="order-1")
     worker = Worker(queue)
     worker.task("mail")(mail)
     worker.drain()
@@ -121,7 +131,7 @@ def submit_waiting_tasks():
     submit_batch("batch 1", "batch 2")
 
 
-def use_features_of_format_2():
+def use_keys_pauses_and_schedules():
     submit("unique", unique="user:17", headers={"tenant": "7"})
     submit("unique by input", unique=True)
     submit("paused", "fax")
@@ -136,15 +146,13 @@ def use_features_of_format_2():
 
 
 def enqueue_django_tasks():
-    import django
-    from django.conf import settings
 
     backend = {
         "BACKEND": "buquet.contrib.django.backend.BuquetBackend",
         "OPTIONS": {"path": "queue.db", "clock": clock, "by": "ann@host", "max_retries": 0},
     }
     settings.configure(
-        INSTALLED_APPS=["buquet.contrib.django", *([OUTBOX] if has_outbox else [])],
+        INSTALLED_APPS=["buquet.contrib.django", "buquet.contrib.django.outbox"],
         DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "site.db"}},
         TASKS={"default": backend},
     )
@@ -158,48 +166,44 @@ def enqueue_django_tasks():
     ids["django pending"] = divide.enqueue(12, divisor=4).id
 
 
-def use_features_of_format_3():
-    from tests.released import typed_app as app
+def use_types_limits_and_dependencies():
 
-    worker = Worker(queue, app.tasks)
+    worker = Worker(queue, typed_app.tasks)
     made = {
-        "typed completed": app.bill.submit(app.ANN, app.BILL.lines),
-        "rate used": app.digest.submit("ann"),
+        "typed completed": bill.submit(ANN, BILL.lines),
+        "rate used": typed_app.digest.submit("ann"),
     }
     worker.drain()
-    made |= app.submit_with_keys(queue)
-    made["rate spent"] = app.digest.submit("ann")
-    made["rate free"] = app.digest.submit("bob")
-    made["typed pending"] = app.bill.submit(app.ANN, app.BILL.lines)
+    made |= typed_app.submit_with_keys(queue)
+    made["rate spent"] = typed_app.digest.submit("ann")
+    made["rate free"] = typed_app.digest.submit("bob")
+    made["typed pending"] = bill.submit(ANN, BILL.lines)
     parts = [made["typed completed"], made["typed pending"], made["rate spent"]]
-    made["join"] = app.join.using(depends_on=parts).submit()
-    made["chain"] = app.join.using(depends_on=made["join"]).submit()
+    made["join"] = typed_app.join.using(depends_on=parts).submit()
+    made["chain"] = typed_app.join.using(depends_on=made["join"]).submit()
     ids.update({name: task.id for name, task in made.items()})
 
 
 def leave_fields_to_their_defaults():
-    from tests.released.typed_app import ANN, greet
 
     ids["defaults"] = greet.using(unique="ann").submit(ANN).id
     queue.schedules.save("greeting", *greet.prepare(ANN)[:2], cron="@yearly")
 
 
+def die():
+    raise Crash
+
+
 def leave_rows_in_the_outbox():
     """Return the site's database as SQL, and the ids that its callers were promised."""
-    from django.core.management import call_command
-    from django.db import OperationalError, connection, transaction
 
-    from buquet.contrib.django import submit_on_commit
+    from buquet.contrib.django import submit_on_commit, tasks
     from tests.released.django_app import divide
-    from tests.released.typed_app import ANN, greet
 
     def no_deletes(execute, sql, *arguments):
         if sql.startswith("DELETE"):
             raise OperationalError("The connection is lost.")
         return execute(sql, *arguments)
-
-    def die():
-        raise Crash
 
     call_command("migrate", verbosity=0)
 
@@ -234,26 +238,17 @@ def leave_rows_in_the_outbox():
         once = {"idempotency_key": "once", "idempotency_ttl": timedelta(days=1)}
         for _ in range(2):
             submit_on_commit(("letter", "idempotent", once))
-        if is_0_6_or_later:
-            promised |= promise_tasks_since_0_6()
+        promised["forgetting"] = submit_on_commit(("pin", "4711", {"forget_input": "ended"}))
+        notify = tasks.task("notify", other_queues=["bulk"])(lambda user: user)
+        promised["bulk"] = submit_on_commit(notify.using(queue_name="bulk").prepare("eve"))
+        promised["unannotated"] = submit_on_commit(show.prepare(UNANNOTATED))
+        promised |= {name: submit_on_commit(call) for name, call in MIXED_CALLS.items()}
+        for call in ORDERED_CALLS:
+            submit_on_commit(call)
 
     with closing(sqlite3.connect("site.db")) as site:
         dump = {f"{number:02}": statement for number, statement in enumerate(site.iterdump())}
     return {"site": dump, "promised": promised}
-
-
-def promise_tasks_since_0_6():
-    from buquet.contrib.django import submit_on_commit, tasks
-    from tests.released.typed_app import UNANNOTATED, show
-
-    notify = tasks.task("notify", other_queues=["bulk"])(lambda user: user)
-    promised = {
-        "forgetting": submit_on_commit(("pin", "4711", {"forget_input": "ended"})),
-        "bulk": submit_on_commit(notify.using(queue_name="bulk").prepare("eve")),
-    }
-    if is_0_12_or_later:
-        promised["unannotated"] = submit_on_commit(show.prepare(UNANNOTATED))
-    return promised
 
 
 def pause_a_named_queue():
@@ -274,7 +269,7 @@ def ring_the_doorbell():
 
 def receive_a_copy():
     source = Queue(open_store("memory:", clock=clock), by="ann@host", chance=random.Random(2))
-    daily = RetryPolicy(initial_seconds=86400, jitter=0)  # which 0.5 caps at an hour
+    daily = RetryPolicy(initial_seconds=86400, jitter=0)
     ids["copied"] = source.submit("telex", {"name": "copied"}, retry_policy=daily).id
     source.pause("telex")
     source.copy_to(queue)
@@ -302,7 +297,6 @@ def forget_secrets():
 
 
 def choose_queues():
-    from buquet import Registry
 
     tasks = Registry(other_queues=["bulk"])
     tasks.bind(queue)
@@ -336,7 +330,6 @@ def pause_for_an_hour():
 
 def submit_for_tenants():
     """Leave one customer's backlog, and after it a task of another customer."""
-    from buquet import Registry
 
     tasks = Registry()
     tasks.bind(queue)
@@ -357,7 +350,6 @@ def resubmit_a_scheduled_run():
 
 
 def pass_values_without_annotations():
-    from tests.released.typed_app import UNANNOTATED, show
 
     first, second = show.submit_many([{"values": UNANNOTATED}] * 2)
     ids["unannotated batch 1"] = first.id
@@ -367,6 +359,76 @@ def pass_values_without_annotations():
     ids["unannotated unique"] = show.using(unique=True).submit(UNANNOTATED).id
     ids["unannotated cancelled"] = queue.cancel(show.submit(UNANNOTATED).id).id
     queue.schedules.save("show the values", show.prepare(UNANNOTATED), cron="@yearly")
+
+
+def pass_mixed_values():
+    """Leave each call three times: completed, pending, and pending in a batch."""
+    for name, call in MIXED_CALLS.items():
+        [task] = queue.submit_many([call])
+        ids[f"completed with {name}"] = task.id
+    Worker(queue, typed_app.mixed_tasks).drain()
+    for name, call in MIXED_CALLS.items():
+        [task] = queue.submit_many([call])
+        ids[f"pending with {name}"] = task.id
+    for name, task in zip(MIXED_CALLS, queue.submit_many(MIXED_CALLS.values()), strict=True):
+        ids[f"batched with {name}"] = task.id
+
+
+def fill_sequences(queue):
+    """Leave three sequences: finished, blocked by a retry, and longer than a batch. Return ids."""
+    tasks = Registry()
+    tasks.bind(queue)
+
+    @tasks.task("entry", order_per="account", retry_policy=RetryPolicy(1800, jitter=0))
+    def entry(account, name, padding=""):
+        return mail({"name": name})
+
+    made = [
+        entry.using(idempotency_key="finished").submit(1, "ordered and finished"),
+        entry.submit(2, "ordered completed"),
+        entry.submit(2, "ordered failed"),
+        entry.submit(2, "ordered retrying"),
+        entry.using(idempotency_key="blocked").submit(2, "ordered blocked"),
+        queue.cancel(entry.submit(2, "ordered cancelled").id),
+        entry.using(priority=9).submit(2, "ordered urgent"),
+        entry.submit(2, "ordered large", LARGE),
+    ]
+    Worker(queue, tasks).drain()
+    made += queue.submit_many([entry.prepare(3, f"ordered {number}") for number in range(34)])
+    return {task.input["name"]: task.id for task in made}
+
+
+def call_celery_tasks():
+    """Leave Celery's calls in the site's queue. Return the ids that Celery gave them."""
+    # Celery remembers the host's name when it is imported.
+    from celery import chord, group
+
+    from tests.released.celery_app import make_app
+
+    known = {task.id for task in queue.list()}
+    app = make_app(clock)
+    add, total = app.tasks["shop.add"], app.tasks["shop.total"]
+    results = {
+        "completed": add.delay(1, right=2),
+        "typed": app.tasks["shop.echo"].delay(typed_app.CELERY_VALUES),
+        "failed": app.tasks["shop.fail"].delay(),
+        "retrying": app.tasks["shop.flaky"].delay(),
+        "delayed": add.apply_async((2, 3), countdown=600),
+        "chain": (add.s(1, 2) | add.s(10).set(countdown=600) | add.s(100)).delay(),
+        "group": group(add.s(1, 1), add.s(2, 2).set(countdown=600)).delay().save(),
+        "chord": chord([add.s(10, 20), add.s(30, 40).set(countdown=600)], total.s()).delay(),
+        "revoked": add.delay(0, 0),
+    }
+    results["revoked"].revoke()
+    app.worker.drain()
+    results["pending"] = add.delay(3, 4)
+    app.worker.declare_schedules()
+    queue.schedules.disable("beat-disabled")
+    queue.schedules.plan()
+
+    new_ids = sorted({task.id for task in queue.list()} - known)
+    ids.update({f"celery {number}": task_id for number, task_id in enumerate(new_ids)})
+    return {name: result.id for name, result in results.items()}
 
 
 def objects_in(other_store):
@@ -389,8 +451,6 @@ def back_up_a_pause():
 
 def fill_a_bucket():
     """Return the recording of a second queue, on moto, since only S3 keeps a journal."""
-    import boto3
-    from moto import mock_aws
 
     with mock_aws():
         client = boto3.client("s3", region_name="us-east-1")
@@ -421,7 +481,6 @@ def fill_a_bucket():
 
 
 def use_a_postgres_queue(queue):
-    from buquet import Registry
 
     def submit_mail(name, padding="", **options):
         return queue.submit("mail", {"name": name, "padding": padding}, **options).id
@@ -443,14 +502,12 @@ def use_a_postgres_queue(queue):
     sync = Registry().task("sync", priority=7)(lambda shop: None)
     starts_at = queue.now() + timedelta(minutes=30)
     queue.schedules.save("daily", sync.prepare(12), every=timedelta(days=1), starts_at=starts_at)
+    fill_sequences(queue)
     queue.store.flush()
 
 
 def fill_a_postgres_table():
     """Return the recording of a third queue, with its table as a real server describes it."""
-    import psycopg
-
-    from tests.support.postgres import postgres_programs, postgres_server
 
     with (
         postgres_server() as server,
@@ -474,11 +531,8 @@ def fill_a_postgres_table():
 
 def leave_rows_in_the_sqlalchemy_outbox():
     """Return the recording of a fourth queue, with its app's database as SQL."""
-    import sqlalchemy as sa
-    from sqlalchemy.orm import Session
 
     from buquet.contrib.sqlalchemy import Outbox, submit_on_commit
-    from tests.released.typed_app import ANN, BILL, UNANNOTATED, bill, show
 
     shop = Queue(open_store("memory:", clock=clock), by="ann@host")
     engine = sa.create_engine("sqlite:///shop.db")
@@ -504,6 +558,7 @@ def leave_rows_in_the_sqlalchemy_outbox():
     with Session(engine) as session, session.begin():
         call(session, ("letter", "refused", {"unique": "taken"}))
 
+    shop.submit("transfer", "before the rows", order_key="rows")
     # The session itself never commits, so it submits nothing.
     with engine.begin() as connection, Session(connection) as session:
         promised = {"plain": call(session, ("letter", "zoë"))}
@@ -523,8 +578,10 @@ def leave_rows_in_the_sqlalchemy_outbox():
             call(session, ("letter", input, {"unique": "draft", "on_conflict": "debounce"}))
         for _ in range(2):
             call(session, ("letter", "idempotent", {"idempotency_key": "once"}))
-        if is_0_12_or_later:
-            promised["unannotated"] = call(session, show.prepare(UNANNOTATED))
+        promised["unannotated"] = call(session, show.prepare(UNANNOTATED))
+        promised |= {name: call(session, task) for name, task in MIXED_CALLS.items()}
+        for task in ORDERED_CALLS:
+            call(session, task)
 
     with closing(sqlite3.connect("shop.db")) as database:
         return {
@@ -545,7 +602,7 @@ def crash_halfway():
 
     Queue(NeverDeletes(store), by="ann@host").cancel(submit("cancelled with an entry left"))
     dying = FaultyStore(store)
-    dying.die_after(1)  # which writes the entry in format 1, and the payload since
+    dying.die_after(1)  # which writes only the payload
     with suppress(Crash):
         Queue(dying, by="ann@host").submit("lost", LARGE)
 
@@ -556,9 +613,12 @@ def snapshot():
     schema = [f"PRAGMA {each} = {file.execute(f'PRAGMA {each}').fetchone()[0]}" for each in pragmas]
     schema += [sql for (sql,) in file.execute("SELECT sql FROM sqlite_master WHERE sql NOT NULL")]
     rows = file.execute("SELECT key, etag, modified, body FROM buquet_objects")
-    reported = {"now": clock.now(), "workers": list(queue.workers())}
-    if hasattr(queue, "schedules"):
-        reported |= {"schedules": list(queue.schedules), "paused": queue.paused()}
+    reported = {
+        "now": clock.now(),
+        "workers": list(queue.workers()),
+        "schedules": list(queue.schedules),
+        "paused": queue.paused(),
+    }
     return {
         "sqlite": {"schema": schema},
         "objects": {key: [etag, modified, body.decode()] for key, etag, modified, body in rows},
@@ -567,52 +627,37 @@ def snapshot():
     }
 
 
-def use_features_since_0_6():
-    """Return any further recordings."""
-    forget_secrets()
-    choose_queues()
-    keep_progress()
-    recordings = {}
-    if is_0_7_or_later:
-        pause_for_an_hour()
-        submit_for_tenants()
-        recordings["bucket"] = fill_a_bucket()
-    if is_0_9_or_later:
-        resubmit_a_scheduled_run()
-    if is_0_10_or_later:
-        recordings["postgres"] = fill_a_postgres_table()
-    if is_0_11_or_later:
-        recordings["sqlalchemy"] = leave_rows_in_the_sqlalchemy_outbox()
-    if is_0_12_or_later:
-        pass_values_without_annotations()
-    return recordings
-
-
 def record():
-    backup = {"backup": back_up_a_pause()} if is_0_8_or_later else {}
+    recordings = {"backup": back_up_a_pause()}
     submit("expired", ttl_seconds=1)
     start_long_tasks()
     Sweeper(queue).sweep_once()
     run_tasks()
-    if find_spec("buquet.contrib"):
-        enqueue_django_tasks()
+    enqueue_django_tasks()
     submit_waiting_tasks()
-    if hasattr(queue, "schedules"):
-        use_features_of_format_2()
-    if hasattr(queue, "run_now"):
-        use_features_of_format_3()
-    outbox = {}
-    if has_outbox:  # both came with 0.3
-        leave_fields_to_their_defaults()
-        outbox = leave_rows_in_the_outbox()
-    if "doorbell" in signature(Queue).parameters:  # both came with 0.4
-        pause_a_named_queue()
-        ring_the_doorbell()
-    if hasattr(queue, "copy_to"):  # it came with 0.5
-        receive_a_copy()
-    other_queues = use_features_since_0_6() if is_0_6_or_later else {}
+    use_keys_pauses_and_schedules()
+    use_types_limits_and_dependencies()
+    leave_fields_to_their_defaults()
+    ids["before the rows"] = queue.submit("transfer", "before the rows", order_key="rows").id
+    recordings |= leave_rows_in_the_outbox()
+    pause_a_named_queue()
+    ring_the_doorbell()
+    receive_a_copy()
+    forget_secrets()
+    choose_queues()
+    keep_progress()
+    pause_for_an_hour()
+    submit_for_tenants()
+    resubmit_a_scheduled_run()
+    pass_values_without_annotations()
+    pass_mixed_values()
+    ids.update(fill_sequences(queue))
+    recordings["bucket"] = fill_a_bucket()
+    recordings["postgres"] = fill_a_postgres_table()
+    recordings["sqlalchemy"] = leave_rows_in_the_sqlalchemy_outbox()
+    recordings["celery"] = call_celery_tasks()
     crash_halfway()
-    return snapshot() | outbox | other_queues | backup
+    return snapshot() | recordings
 
 
 def main():

@@ -1,23 +1,21 @@
-"""Prints the public surface of the `buquet` that it imports, whichever release that is."""
+"""Prints the surface of the `buquet` that it imports. `manual.py` picks the documented part."""
 
 import enum
 import inspect
-import io
 import json
 import logging
 import os
 import re
 import socket
+import subprocess
 import sys
 import threading
 from datetime import timedelta
 from http.client import HTTPConnection
 from importlib import import_module
-from importlib.util import find_spec
 from pathlib import Path
 from pkgutil import resolve_name, walk_packages
 from types import ModuleType
-from wsgiref.util import setup_testing_defaults
 
 import attrs
 import typer
@@ -28,6 +26,8 @@ import buquet
 from buquet.cli.app import app
 from buquet.testing import FakeClock
 from tests.released.snapshots import dumps
+from tests.support.postgres import free_port
+from tests.support.processes import await_true
 
 MODULES = ("buquet", "buquet.testing", "buquet.store", "buquet.dashboard", "buquet.contrib.django")
 """All that these export is public."""
@@ -36,45 +36,29 @@ PATHS = (
     "buquet.cli.logs.JsonFormatter",
     "buquet.cli.logs.TaskFilter",
     "buquet.contrib.alembic",
+    "buquet.contrib.celery.Celery",
     "buquet.contrib.django.admin.TaskAdmin",
     "buquet.contrib.django.backend.BuquetBackend",
     "buquet.contrib.django.models.Task",
     "buquet.contrib.django.outbox",
+    "buquet.contrib.django.task.BuquetTask",
     "buquet.contrib.django.worker.make_worker",
     "buquet.contrib.flask.Buquet",
     "buquet.contrib.otel.instrument",
     "buquet.contrib.postgres.PostgresStore",
     "buquet.contrib.sqlalchemy.Outbox",
     "buquet.contrib.sqlalchemy.submit_on_commit",
-    "buquet.errors",
-    "buquet.process",
-    "buquet.store.base.Store",
-    "buquet.store.base.commit_in_steps",
-    "buquet.store.memory.MemoryStore",
     "buquet.store.s3.S3Store",
     "buquet.store.sqlite.SqliteStore",
+    "buquet.testing.conformance.ForkConformance",
     "buquet.testing.conformance.StoreConformance",
     "buquet.testing.plugin.buquet_clock",
     "buquet.testing.plugin.buquet_queue",
-    "buquet.worker.TaskContext",
-    "buquet.worker.Worker",
 )
 """The other import paths that are offered."""
 
-INTERNAL = re.compile(
-    r"""
-      .*\.(TaskContext|TaskFunction)\.__init__  # only we call it
-    | .*\.Queue\.(ledger|hooks|intake|immediate)
-    | .*\.Task\.memo | .*\.@task\.(of_call|call_options|options) | .*\.SweepReport\.add
-    | .*\.Worker\.settings\.(max_lost_threads|handles_signals|on_ending)  # no option sets these
-    | .*\.PayloadTooLarge\.args  # every exception has it
-    | .*\.(TaskAdmin|models\.Task)\..*  # only Django uses them
-    | .*\.StoreConformance\.test_.*
-    | .*\.(before_fork|after_fork_in_.*)
-    """,
-    re.VERBOSE,
-)
-"""Members of public classes that are not for users, although no underscore says so."""
+LOGGERS = ("buquet", "buquet.client.submit.slow_loops")
+"""The loggers that the manual names."""
 
 SPECIAL = ("__init__", "__call__", "__enter__", "__exit__", "__iter__", "__contains__")
 URL = "sqlite:///queue.db"
@@ -159,30 +143,18 @@ def find(path):
 def python():
     exported = [f"{path}.{name}" for path in MODULES if find(path) for name in find(path).__all__]
     found = {}
-    for path in (*exported, *PATHS, "buquet.__version__"):
+    for path in (*exported, *PATHS):
         if (value := find(path)) is not None:
             found.update(describe(path, value))
 
-    # The API also returns values whose classes it does not export.
-    queue = buquet.connect("memory:")
-    queue.submit("good")
-    returned = {
-        "Stats.unfinished[]": queue.stats().unfinished["good"],
-        "Worker.settings": buquet.Worker(queue).settings,
-    }
-    if hasattr(queue, "schedules"):
-        queue.pause()
-        returned["Queue.schedules"] = queue.schedules
-        returned["Queue.paused()[]"] = queue.paused()["*"]
-        returned["Queue.prune()"] = queue.prune(older_than=timedelta(days=1))
-    if (tasks := find("buquet.contrib.django.tasks")) is not None:
-        from tests.released.django_app import divide
+    # These objects have classes that buquet does not export.
+    from buquet.contrib.django import tasks
+    from tests.released.django_app import divide
 
-        returned |= {"contrib.django.tasks": tasks, "contrib.django.@task": divide}
-    for path, value in returned.items():
-        found.update(members(f"buquet.{path}", type(value)))
-        found.pop(f"buquet.{path}.__init__", None)
-    return {path: fact for path, fact in found.items() if not INTERNAL.fullmatch(path)}
+    for path, value in {"tasks": tasks, "@task": divide}.items():
+        found.update(members(f"buquet.contrib.django.{path}", type(value)))
+        found.pop(f"buquet.contrib.django.{path}.__init__", None)
+    return found
 
 
 # --- Commands and options
@@ -236,6 +208,7 @@ submit -t good -i 1 --unique key
 submit -t good -i 2 --unique key
 submit -t good -i 1 --forget-input ended
 submit -t good -i 1 --header user=7
+submit -t good -i 1 --order-key account
 submit -t good -i not-json
 submit-many lines.jsonl
 status COMPLETED
@@ -375,9 +348,6 @@ def session(queue, ids):
         result = CliRunner().invoke(
             app, [*words, "--json"], env={"BUQUET_URL": URL}, catch_exceptions=False
         )
-        is_unknown = re.search("No such (command|option)|unexpected extra", result.stderr)
-        if is_unknown and "--no-such-option" not in words:
-            continue  # it came with a later release
         yield f"buquet {line}", outcome(result.exit_code, result.stdout)
 
 
@@ -403,81 +373,34 @@ def flask_session():
     yield line, outcome(result.exit_code, result.stdout)
 
 
-# --- Routes, metrics and logs
+# --- Metrics and logs
 
-REQUESTS = f"""
-GET /
-GET /style.css
-GET /icon.svg
-GET /queue
-GET /queue/tasks
-GET /queue/tasks?status=pending&type=good&page=1
-GET /queue/tasks?status=pending&only=scheduled&sort=priority&refresh=off
-GET /queue/tasks?task=ID
-GET /queue/tasks?arg=order%3D1234
-GET /queue/tasks?header=user%3D7
-GET /queue/tasks/ID
-GET /queue/tasks/{UNKNOWN}
-GET /queue/report
-GET /queue/schedules
-GET /queue/change?do=cancel&id=ID
-POST /queue/change do=run_now&id=LATER
-POST /queue/change do=expire&id=LATER
-POST /queue/change do=cancel&id=ID
-POST /queue/change do=replay&id=ID
-POST /queue/change do=cancel&which=all&type=good
-POST /queue/change do=resubmit&id=ID&ttl=1h
-POST /queue/change do=archive&id=ID
-POST /queue/pause do=pause&type=good
-POST /queue/pause do=resume&type=good
-POST /queue/schedules do=disable&name=yearly
-POST /queue/schedules do=enable&name=yearly
-POST /queue/schedules do=trigger&name=yearly
+IDLE_APP = """
+from buquet import Worker, connect
+
+worker = Worker(connect())
+worker.task("idle")(print)
 """
 
 
-def routes():
-    from django.contrib import admin
+def is_listening(port):
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0
 
-    from buquet.dashboard import Dashboard, Viewer
 
-    queue = buquet.connect("memory:")
-    task, later = queue.submit("good"), queue.submit("later", delay=timedelta(hours=1))
-    queue.schedules.save("yearly", "good", cron="@yearly")
-    dashboard = Dashboard(queue, viewer=lambda _: Viewer(name="ann", may_change=True))
-    statuses = []
-    for line in REQUESTS.strip().splitlines():
-        method, target, *form = line.replace("ID", task.id).replace("LATER", later.id).split()
-        path, _, query = target.partition("?")
-        body = "".join(form).encode()
-        environ = {
-            "REQUEST_METHOD": method,
-            "PATH_INFO": path,
-            "QUERY_STRING": query,
-            "CONTENT_TYPE": "application/x-www-form-urlencoded",
-            "CONTENT_LENGTH": str(len(body)),
-            "HTTP_SEC_FETCH_SITE": "same-origin",
-            "wsgi.input": io.BytesIO(body),
-        }
-        setup_testing_defaults(environ)
-        dashboard(environ, lambda status, headers: statuses.append(status))
-        yield line, statuses.pop()
-    for group in admin.site.get_urls():
-        if str(group.pattern).startswith("buquet/"):
-            for each in group.url_patterns:
-                yield f"admin:{each.name}", f"{group.pattern}{each.pattern}"
+def get_metrics(port):
+    connection = HTTPConnection("127.0.0.1", port)
+    connection.request("GET", "/metrics")
+    return connection.getresponse()
 
 
 def scrape():
     """The server of a command lives as long as this process."""
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port = probe.getsockname()[1]
+    port = free_port()
     sys.modules["jobs"].worker = make_worker(buquet.connect("memory:"))
     line = f"worker jobs:worker --burst --metrics-port {port}"
     CliRunner().invoke(app, line.split(), catch_exceptions=False)
-    connection = HTTPConnection("127.0.0.1", port)
-    connection.request("GET", "/metrics")
-    response = connection.getresponse()
+    response = get_metrics(port)
     return {"status": response.status, "has_metrics": b"buquet_tasks" in response.read()}
 
 
@@ -494,13 +417,80 @@ def metrics():
                 yield metric.name, fact
 
 
+def supervisor_metrics():
+    """Those that only a command with `--processes` serves."""
+    Path("idle.py").write_text(IDLE_APP)
+    port = free_port()
+    line = f"worker idle:worker --url sqlite:///metrics.db --processes 1 --metrics-port {port}"
+    with subprocess.Popen([sys.executable, "-m", "buquet", *line.split()]) as supervisor:
+        try:
+            await_true(lambda: is_listening(port), 60)
+            text = get_metrics(port).read().decode()
+        finally:
+            supervisor.terminate()
+    for name, kind in re.findall(r"^# TYPE (buquet_process\w+) (\w+)", text, re.MULTILINE):
+        yield name, {"type": kind}
+
+
 def loggers():
-    """Users configure and filter by these names, which include the parents of our loggers."""
     for module in walk_packages(buquet.__path__, "buquet."):
         if not module.name.endswith(".__main__"):
             import_module(module.name)
-    names = logging.root.manager.loggerDict
-    return {name: "logger" for name in names if name.partition(".")[0] == "buquet"}
+    return {name: "logger" for name in LOGGERS if name in logging.root.manager.loggerDict}
+
+
+# --- Settings
+
+NAMED_SETTINGS = (
+    "BUQUET_DASHBOARD_TOKEN",
+    "BUQUET_ENDPOINT_URL",
+    "BUQUET_REAL_QUEUE_IN_TESTS",
+    "BUQUET_URL",
+    "ENQUEUE_ON_COMMIT",
+)
+
+CONFIG_FILE = """
+url = "sqlite:///queue.db"
+worker.max_tasks = 5
+
+[profiles.production]
+endpoint_url = "http://127.0.0.1:1"
+worker.grace = "1m"
+"""
+
+
+def configured_options():
+    """Yield what `config show` finds in a file, in a profile and in the environment."""
+    Path("buquet.toml").write_text(CONFIG_FILE)
+    variables = {"BUQUET_PROFILE": "production", "BUQUET_WORKER_THREADS": "16"}
+    unset = {"BUQUET_URL": None, "BUQUET_ENDPOINT_URL": None}
+    result = CliRunner().invoke(app, ["config", "show", "--json"], env=unset | variables)
+    Path("buquet.toml").unlink()
+    for row in json.loads(result.stdout):
+        yield f"config show: {row['name']}", row["value"]
+
+
+def flask_settings():
+    from flask import Flask
+
+    from buquet.contrib.flask import Buquet
+
+    site = Flask("settings")
+    site.config.update(
+        BUQUET_URL="sqlite:///site.db", BUQUET_IMMEDIATE=True, BUQUET_GIVE_UP_AFTER=7
+    )
+    extension = Buquet(site)
+    with site.app_context():
+        task = extension.task("good")(lambda: 1).submit()
+        yield "Flask: BUQUET_IMMEDIATE", extension.queue.get(task.id).status
+
+
+def setting_names():
+    """Yield the settings that the package mentions. Their own tests check what they do."""
+    source = "".join(path.read_text() for path in Path(buquet.__path__[0]).rglob("*.py"))
+    for name in NAMED_SETTINGS:
+        if f'"{name}"' in source:
+            yield name, "setting"
 
 
 def django_names():
@@ -519,7 +509,7 @@ def set_up_django():
     from django.conf import settings
 
     apps = [f"django.contrib.{name}" for name in ("admin", "auth", "contenttypes")]
-    apps += filter(find_spec, ["buquet.contrib.django", "buquet.contrib.django.outbox"])
+    apps += ["buquet.contrib.django", "buquet.contrib.django.outbox"]
     backend = {"BACKEND": "buquet.contrib.django.backend.BuquetBackend"}
     settings.configure(INSTALLED_APPS=apps, TASKS={"default": backend})
     django.setup()
@@ -527,21 +517,22 @@ def set_up_django():
 
 def main():
     surface = {"metrics": dict(metrics())}  # first, since the others load every module
-    has_contrib = find_spec("buquet.contrib") is not None
-    if has_contrib:
-        set_up_django()
-    queue = buquet.connect(URL)
+    surface["metrics"].update(supervisor_metrics())
+    set_up_django()
     surface |= {
         "python": python(),
         "commands": dict(click_commands("buquet", typer.main.get_command(app))),
-        "output": dict(session(queue, fill(queue))),
+        "settings": dict([*configured_options(), *flask_settings(), *setting_names()]),
         "loggers": loggers(),
+        "django": dict(django_names()),
     }
-    if has_contrib:
-        surface["commands"].update(django_commands())
-        surface["routes"] = dict(routes()) | {"--metrics-port: GET /metrics": scrape()}
-        surface["django"] = dict(django_names())
-        surface["output"].update(flask_session())
+    surface["commands"].update(django_commands())
+
+    # These come last, because a worker command ends its process if that lingers after the worker.
+    queue = buquet.connect(URL)
+    surface["output"] = dict(session(queue, fill(queue)))
+    surface["metrics"]["--metrics-port: GET /metrics"] = scrape()
+    surface["output"].update(flask_session())
     sys.stdout.write(dumps(surface))
     sys.stdout.flush()
     os._exit(0)  # the handler of the running task never returns

@@ -11,6 +11,9 @@ LARGE = "0123456789" * 7000
 
 PLACEHOLDER = "<70,000 digits>"
 
+RETIRED_WORKER_FIELDS = ("recent", "unrung_at", "keeps_journal", "takes_turns")
+"""Members of `WorkerRecord` that the reference hides. They only described older workers."""
+
 
 def dumps(sections):
     def lines(section):
@@ -42,6 +45,10 @@ def plain(value):
     if isinstance(value, set | frozenset):
         return sorted(value)
     return value.isoformat() if isinstance(value, datetime) else value
+
+
+def without_retired_fields(worker):
+    return {name: value for name, value in worker.items() if name not in RETIRED_WORKER_FIELDS}
 
 
 def without_additions(new, old):

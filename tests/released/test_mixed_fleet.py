@@ -1,311 +1,211 @@
-"""Real processes of earlier releases beside new ones: they skip or refuse what is new to them."""
+"""Real workers of the last release and of this code share a queue while they are killed."""
 
 import json
 import os
 import subprocess
 import sys
 from contextlib import ExitStack
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
+from itertools import groupby, pairwise
 
 import pytest
 
-from buquet import DamagedObject, Limit, Queue, RetryPolicy, Sweeper, Worker, connect
+from buquet import connect
 from buquet.core import keys
-from buquet.store import walk
-from buquet.store.sqlite import SqliteStore
-from buquet.testing import FakeClock
+from tests.released import RELEASES, typed_app
 from tests.released.code import ROOT, released_package
-from tests.support.helpers import World
-from tests.support.marks import heavy
+from tests.released.snapshots import LARGE
+from tests.support.postgres import postgres_server
 from tests.support.processes import await_true, worker_process
 
-LARGE = "x" * 70_000
-
-APP = """
-import os, time
-from datetime import timedelta
-from buquet import Worker, connect
-
-queue = connect()
-second = timedelta(seconds=1)
-worker = Worker(queue, threads=2, poll_max=second, sweep_interval=second)
-
-@worker.task("echo")
-def echo(input, context):
-    time.sleep(0.1)
-    if input["fails_once"] and context.attempt == 1:
-        raise ValueError("again")
-    return {"input": input, "by": os.environ["WHO"]}
-
-def submit():
-    for n in range(24):
-        input = {"n": n, "fails_once": n % 3 == 0, "pad": "x" * 70_000 * (n % 5 == 0)}
-        options = [{}, {"delay": second}, {"priority": 3}, {"unique": os.environ["WHO"] + str(n)}]
-        print(queue.submit("echo", input, **options[n % 4]).id)
-    for task in queue.submit_many([("echo", {"n": n, "fails_once": n < 5}) for n in range(20)]):
-        print(task.id)
-"""
+APP = "tests.released.fleet_app"
+THREADS = 8
+PATIENCE_SECONDS = 120
 
 
-@pytest.fixture
-def versions(tmp_path):
-    """The environments of an old and a new process."""
-    (tmp_path / "app.py").write_text(APP)
-    packages = {"old": released_package("d3d177b"), "new": ROOT}
-    shared = os.environ | {"BUQUET_URL": f"sqlite:///{tmp_path}/queue.db"}
-    return [shared | {"PYTHONPATH": str(path), "WHO": who} for who, path in packages.items()]
+class Fleet(ExitStack):
+    """Runs `fleet_app` in the versions "old" and "new". On exit, it kills the workers."""
+
+    def __init__(self, folder, variables):
+        super().__init__()
+        self.folder = folder
+        self._variables = variables
+        self._packages = {"old": released_package(RELEASES[-1]), "new": ROOT}
+        self._workers = {}
+        endpoint = variables.get("BUQUET_ENDPOINT_URL")
+        options = {"endpoint_url": endpoint} if endpoint else {}
+        self.queue = self.enter_context(connect(variables["BUQUET_URL"], **options))
+        self.ordered_names = []
+
+    def _environment(self, version):
+        package = self._packages[version]
+        return (
+            os.environ
+            | self._variables
+            | {
+                "VERSION": version,
+                "PACKAGE": str(package),
+                "PYTHONPATH": f"{package}{os.pathsep}{ROOT}",
+            }
+        )
+
+    def call(self, version, function, *arguments):
+        program = (
+            f"import json, sys, {APP} as app; print(json.dumps(app.{function}(*sys.argv[1:])))"
+        )
+        command = [sys.executable, "-c", program, *arguments]
+        printed = subprocess.check_output(command, env=self._environment(version), cwd=self.folder)
+        return json.loads(printed)
+
+    def submit(self, wave):
+        """Submit from both versions. Return the ids by name, for each producer."""
+        submits = [self.call(version, "submit", wave) for version in self._packages]
+        self.ordered_names += [name for ids in submits for name in ids if name.startswith(wave)]
+        return submits
+
+    def start(self, version):
+        process = worker_process(
+            self._environment(version), f"{APP}:worker", "--quiet", folder=self.folder
+        )
+        worker = self._workers[version] = self.enter_context(process)
+
+        def has_registered():
+            assert worker.poll() is None, "The worker has exited."
+            return worker.pid in {record.pid for record in self.queue.workers()}
+
+        await_true(has_registered, PATIENCE_SECONDS)
+
+    def kill(self, version):
+        self._workers[version].kill()
+        self._workers[version].wait()
+
+    def block(self, version):
+        (self.folder / f"{version}.blocked").touch()
+
+    def unblock(self, version):
+        (self.folder / f"{version}.blocked").unlink()
+
+    def started(self, version, task_ids):
+        """Return those of some tasks whose handlers a version has started."""
+        return {each for each in task_ids if (self.folder / f"{each}.{version}.started").exists()}
+
+    def wait(self, task_ids):
+        return self.queue.wait(task_ids, timeout=PATIENCE_SECONDS)
 
 
-@pytest.fixture
-def python(tmp_path):
-    def run(environment, *arguments):
-        options = {"capture_output": True, "text": True, "timeout": 90, "cwd": tmp_path}
-        return subprocess.run([sys.executable, *arguments], env=environment, check=False, **options)
-
-    return run
-
-
-@pytest.mark.parametrize("on", ["sqlite", heavy("seaweed")])
-def test_a_mixed_fleet_runs_each_task_once(versions, python, tmp_path, request, on):
-    (old, new), options = versions, {}
-    if on == "seaweed":
-        server = request.getfixturevalue(on)
-        place = {"BUQUET_URL": server.url(), "BUQUET_ENDPOINT_URL": server.endpoint}
-        options = {"endpoint_url": server.endpoint}
-        old |= place
-        new |= place
-
+@pytest.fixture(params=["sqlite", "postgres", "seaweed"])
+def fleet(request, tmp_path, url):
     with ExitStack() as stack:
-        queue = stack.enter_context(connect(new["BUQUET_URL"], **options))
-        for each in (old, old, new):
-            stack.enter_context(worker_process(each, "app:worker", folder=tmp_path))
-        await_true(lambda: len(queue.workers()) == 3, 60)
-        ids = [python(each, "-c", "import app; app.submit()").stdout.split() for each in versions]
-        python(old, "-m", "buquet", "sweep", "--full")
-        of_old, of_new = (queue.wait(each, timeout=90) for each in ids)
-        doctor = python(new, "-m", "buquet", "doctor", "--json").stdout
-
-    assert len(of_old) == len(of_new) == 44
-    for task in (*of_old, *of_new):
-        assert task.result()["input"] == task.input
-        assert task.attempt == 1 + task.input["fails_once"]
-    assert {task.output["by"] for task in of_old} == {"old", "new"}
-    assert {task.output["by"] for task in of_new} == {"new"}
-    assert "2 on 0.1.0" in doctor
-    read = f"import app, json; print(json.dumps([app.queue.get(id).output for id in {ids[0]}]))"
-    assert json.loads(python(old, "-c", read).stdout) == [task.output for task in of_old]
+        variables = {"BUQUET_URL": url}
+        if request.param == "postgres":
+            variables["BUQUET_URL"] = stack.enter_context(postgres_server()).url()
+        elif request.param == "seaweed":
+            server = request.getfixturevalue("seaweed")
+            variables = server.env | {
+                "BUQUET_URL": server.url(),
+                "BUQUET_ENDPOINT_URL": server.endpoint,
+            }
+        yield stack.enter_context(Fleet(tmp_path, variables))
 
 
-def test_old_housekeeping_changes_nothing_of_format_3(versions, python, tmp_path):
-    store = SqliteStore(tmp_path / "queue.db", clock=FakeClock(datetime.now(UTC) - timedelta(9)))
-
-    def contents():
-        prefixes = ("ready/", "tasks/", "ended/", "payloads/")
-        return {each.key: store.get(each.key) for name in prefixes for each in walk(store, name)}
-
-    with Queue(store) as queue:
-        worker = Worker(queue)
-        worker.task("echo")(lambda input: input or 1 / 0)
-        done = queue.submit("echo", LARGE)
-        queue.submit("echo", max_retries=0)
-        queue.submit("echo")
-        worker.drain()
-        queue.submit("echo", LARGE)
-        queue.submit("echo", LARGE, unique="key", ttl_seconds=1)
-        before = contents()
-
-        script = f"""
-from app import *
-from buquet import Sweeper
-worker.drain()
-Sweeper(queue).sweep_once(full=True)
-queue.prune(older_than=timedelta(days=1))
-print(list(queue.list("failed")), list(queue.list()))
-queue.get("{done.id}")
-"""
-        ran = python(versions[0], "-c", script)
-
-        assert contents() == before
-    assert ran.stdout == "[] []\n"
-    assert "needs buquet 0.2" in ran.stderr.splitlines()[-1]
+def ids_of(submits):
+    return sorted({task_id for ids in submits for task_id in ids.values()})
 
 
-def test_a_worker_of_0_6_runs_the_tasks_of_tenants_by_age_and_keeps_their_labels(versions, python):
-    _, new = versions
-    old = new | {"PYTHONPATH": str(released_package("390e16cd"))}
-    script = """
-from buquet import RetryPolicy, Worker, connect
-worker = Worker(connect(), threads=1)
-@worker.task("sync")
-def sync(input):
-    print(input["customer"])
-    return 1 / input["customer"]
-worker.run(burst=True)
-"""
-    with connect(new["BUQUET_URL"]) as queue:
-        Worker(queue).task("sync", fair="customer")(str)
-        for customer in (1, 1, 1, 2, 0):
-            queue.submit("sync", {"customer": customer}, retry_policy=RetryPolicy(3600))
-        entries = [keys.parse_entry(each.key) for each in queue.store.list(keys.READY)]
-        last_entry = max(filter(None, entries), key=lambda entry: entry.position)
-
-        assert python(old, "-c", script).stdout.split() == ["1", "1", "1", "2", "0"]
-
-        entries = [keys.parse_entry(each.key) for each in queue.store.list(keys.READY)]
-        [retry_entry] = filter(None, entries)
-    assert retry_entry.key != last_entry.key
-    assert retry_entry.tenant == last_entry.tenant != ""
+def tenant_labels(queue):
+    entries = (keys.parse_entry(each.key) for each in queue.store.list(keys.READY))
+    return {entry.tenant for entry in entries if entry and entry.tenant}
 
 
-def test_a_batch_that_requires_an_unknown_feature_is_left_alone():
-    world = World()
-    task = world.queue().submit("ok", ttl_seconds=5)
-    key = world.place_of(task)
-    body = world.store.get(key).body.replace(b'"requires":[', b'"requires":["time-travel",')
-    world.store.put(key, body)
-
-    world.worker().drain()
-    world.clock.advance(days=2)
-    world.sweeper().sweep_once(full=True)
-
-    assert world.runs == []
-    assert world.store.get(key).body == body
-    with pytest.raises(DamagedObject, match=r"newer version.*time-travel"):
-        world.queue().get(task.id)
+def await_reschedule(fleet, task_id, count):
+    await_true(lambda: fleet.queue.get(task_id).reschedule_count == count, PATIENCE_SECONDS)
 
 
-def test_optional_fields_of_a_key_do_not_keep_a_task_from_running():
-    world = World()
-    task = world.queue().submit("ok")
-    key = world.place_of(task)
-    body = world.store.get(key).body.replace(b'"requires"', b'"labels":",f=a_b","requires"')
-    world.store.delete([key])
-    world.store.put(f"{key},f=a_b", body)
+def kill_and_take_over(fleet, victim, survivor):
+    """Kill a worker during its tasks, and let the other version finish. Return the submits."""
+    fleet.block(victim)
+    submits = fleet.submit(f"kill-{victim}")
+    task_ids = ids_of(submits)
+    first_ordered = submits[0][f"kill-{victim} old 0"]
+    await_true(lambda: len(fleet.started(victim, task_ids)) == THREADS, PATIENCE_SECONDS)
+    interrupted = fleet.started(victim, task_ids)
+    assert first_ordered in interrupted
+    assert len(tenant_labels(fleet.queue)) == 2, "Both producers must give a tenant the same label."
+    paused = fleet.call(victim, "begin")
 
-    world.worker().drain()
+    fleet.start(survivor)
+    await_true(lambda: fleet.started(survivor, task_ids), PATIENCE_SECONDS)
+    fleet.kill(victim)
+    fleet.wait(task_ids)
+    fleet.unblock(victim)
 
-    assert world.runs == [task.id]
-    assert world.ready() == []
-
-
-@pytest.mark.parametrize("unique", [None, "new", "old"])
-def test_an_old_worker_never_starts_a_task_that_waits_or_is_limited(versions, python, unique):
-    old, new = versions
-    given = {"fails_once": False}
-    setup = f"""
-from app import *
-for key in ("old", "old too"):
-    queue.cancel(queue.submit("echo", {given}, unique=key).id)
-print(queue.submit("echo", {given}).id)
-"""
-    first = python(old, "-c", setup).stdout.strip()
-    with connect(new["BUQUET_URL"]) as queue:
-        waiting = queue.submit("echo", given, unique=unique, depends_on=first)
-        worker = Worker(queue)
-        worker.task("echo", limit=Limit("one", concurrency=1))(lambda input: "new")
-        limited = queue.submit("echo", given, unique=unique and f"{unique} too")
-
-        python(old, "-m", "buquet", "sweep", "--full")
-        python(old, "-c", "import app; app.worker.drain()")
-
-        assert queue.get(first).result()["by"] == "old"
-        assert [queue.get(each.id).attempt for each in (waiting, limited)] == [0, 0]
-        Sweeper(queue).sweep_once(full=True)
-        worker.drain()
-        assert [queue.get(each.id).result() for each in (waiting, limited)] == ["new", "new"]
+    assert fleet.started(survivor, interrupted) == interrupted
+    assert all(fleet.queue.get(task_id).lost_count for task_id in interrupted)
+    assert fleet.wait([paused["briefly-paused"]])[0].output["by"] == survivor
+    assert fleet.queue.get(paused["paused"]).attempt == 0
+    return submits
 
 
-LIMITED_APP = """
-import os, time
-from datetime import timedelta
-from buquet import Limit, Worker, connect
-
-queue = connect()
-worker = Worker(queue, threads=2, poll_max=timedelta(seconds=1), lease=timedelta(seconds=6))
-
-def work(input):
-    begun = time.time()
-    time.sleep(0.1)
-    return {"begun": begun, "ended": time.time(), "by": os.environ["WHO"]}
-
-worker.task("plain")(work)
-worker.task("slots", limit=Limit("slots", concurrency=3))(work)
-worker.task("keyed", limit=Limit("keyed", concurrency=1, per="key"))(work)
-worker.task("rated", limit=Limit("rated", rate="15/m", per="key"))(work)
-
-def submit():
-    tasks = [queue.submit("rated", {"key": n}) for n in range(8)]
-    for name in ("slots", "keyed"):
-        tasks += [queue.submit(name, {"key": n // 5}) for n in range(15)]
-        tasks += queue.submit_many([(name, {"key": n % 3}) for n in range(15)])
-    tasks.append(queue.submit("plain", {"key": 0}, depends_on=[task.id for task in tasks]))
-    print(*(task.id for task in tasks))
-"""
+def work_together(fleet):
+    """Let both workers run tasks of the same submits at the same time. Return the submits."""
+    versions = ("old", "new")
+    for version in versions:
+        fleet.block(version)
+    submits = fleet.submit("together")
+    task_ids = ids_of(submits)
+    await_true(lambda: all(fleet.started(each, task_ids) for each in versions), PATIENCE_SECONDS)
+    for version in versions:
+        fleet.unblock(version)
+    fleet.wait(task_ids)
+    return submits
 
 
-@pytest.mark.parametrize("on", ["sqlite", heavy("seaweed")])
-def test_workers_of_0_2_and_new_ones_share_limits(python, tmp_path, request, on):
-    (tmp_path / "app.py").write_text(LIMITED_APP)
-    place, options = {"BUQUET_URL": f"sqlite:///{tmp_path}/queue.db"}, {}
-    if on == "seaweed":
-        server = request.getfixturevalue(on)
-        place = {"BUQUET_URL": server.url(), "BUQUET_ENDPOINT_URL": server.endpoint}
-        options = {"endpoint_url": server.endpoint}
-    packages = {"old": released_package("0c7f0d2"), "new": ROOT}
-    both = [
-        os.environ | place | {"PYTHONPATH": str(at), "WHO": who} for who, at in packages.items()
-    ]
-
-    with ExitStack() as stack:
-        queue = stack.enter_context(connect(place["BUQUET_URL"], **options))
-        queue.pause()
-        ids = [python(each, "-c", "import app; app.submit()").stdout for each in both]
-        for each in 2 * both:
-            stack.enter_context(worker_process(each, "app:worker", folder=tmp_path))
-        await_true(lambda: len(queue.workers()) == 4, 60)
-        queue.resume()
-        tasks = queue.wait("".join(ids).split(), timeout=90)
-
-    def runs(name, key=None):
-        return [t.result() for t in tasks if t.task_type == name and key in (None, t.input["key"])]
-
-    def most_at_once(some):
-        return max(sum(b["begun"] <= a["begun"] < b["ended"] for b in some) for a in some)
-
-    assert [(task.status, task.attempt) for task in tasks] == [("completed", 1)] * 138
-    assert {each["by"] for each in runs("slots") + runs("keyed")} == {"old", "new"}
-    assert most_at_once(runs("slots")) <= 3
-    assert [most_at_once(runs("keyed", key)) for key in range(3)] == [1, 1, 1]
-    for first, second in (runs("rated", key) for key in range(8)):
-        assert abs(first["begun"] - second["begun"]) >= 4 - 2  # less the burst
+def assert_finished_once_and_whole(queue, ids):
+    tasks = {name: queue.get(task_id) for name, task_id in ids.items()}
+    for name, task in tasks.items():
+        final_statuses = [each.status for each in task.history if each.status.is_final]
+        assert final_statuses == ["expired" if name == "late" else "completed"], name
+        if name != "late" and task.name in ("plain", "limited", "row"):
+            assert task.output["input"] == task.input
+    assert tasks["large"].input == LARGE
+    assert tasks["typed"].output == repr([typed_app.UNANNOTATED, typed_app.ANN])
+    assert typed_app.pack.result(tasks["bytes"]) == typed_app.BYTES + b"|a"
 
 
-NAMED = """
-from datetime import timedelta
-from buquet import Worker, connect
+def assert_schedule_ran_once_for_each_time(fleet, name):
+    runs = [run for run in fleet.queue.list(task_type="tick") if run.input == name]
+    interval = timedelta(seconds=10)
+    until = max(fleet.queue.now(), min(run.scheduled_for for run in runs) + interval)
+    due = fleet.wait([run.id for run in runs if run.scheduled_for <= until])
+    times = sorted(run.scheduled_for for run in due)
+    assert {run.status for run in due} == {"completed"}
+    assert {later - earlier for earlier, later in pairwise(times)} == {interval}
 
-worker = Worker(connect(), lease=timedelta(seconds=3), poll_max=timedelta(seconds=0.1))
-worker.task("send", queue_name="mail")(lambda input: None)
-"""
 
+def test_nothing_is_lost_or_out_of_order_while_both_versions_are_killed(fleet):
+    queue = fleet.queue
+    relay = queue.submit("relay", {"text": LARGE})
+    fleet.start("old")
+    await_reschedule(fleet, relay.id, 1)
 
-def test_0_3_ignores_and_keeps_the_pause_of_a_named_queue(versions, python, tmp_path):
-    (tmp_path / "app.py").write_text(NAMED)
-    new = versions[1]
-    old = new | {"PYTHONPATH": str(released_package("3a1502c"))}
+    waves = [kill_and_take_over(fleet, victim="old", survivor="new")]
+    queue.run_now(relay.id)
+    await_reschedule(fleet, relay.id, 2)
+    waves.append(kill_and_take_over(fleet, victim="new", survivor="old"))
+    queue.run_now(relay.id)
+    [relay] = fleet.wait([relay.id])
+    fleet.start("new")
+    waves.append(work_together(fleet))
 
-    with connect(new["BUQUET_URL"]) as queue:
-        queue.pause(queue_name="mail")
-        task = queue.submit("send")
-        with worker_process(new, "app:worker", folder=tmp_path):
-            await_true(queue.workers, 60)
-            python(old, "-m", "buquet", "pause", "other")  # it rewrites the object with the pauses
-            [seen] = json.loads(python(old, "-m", "buquet", "workers", "--json").stdout)
-            assert seen["state"] == "healthy"
-            assert queue.get(task.id).status == "pending"
-            with worker_process(old, "app:worker", folder=tmp_path):
-                assert queue.wait(task.id, timeout=60).status == "completed"
-                assert sorted(queue.paused()) == ["other", "queue mail"]
-                told = python(new, "-m", "buquet", "pause", "--queue-name=mail", "--quiet").stderr
-
-    assert "Workers of 0.3 and earlier ignore the pause" in told
+    assert relay.result() == [LARGE, ["old", "new", "old"]]
+    for of_old, of_new in waves:
+        assert of_old["unique"] == of_new["unique"]
+        assert_finished_once_and_whole(queue, of_old)
+        assert_finished_once_and_whole(queue, of_new)
+    # Each run logs its start and its end, so an overlap or a late rerun would split a group.
+    logged_names = (fleet.folder / "order.log").read_text().splitlines()
+    assert [name for name, _ in groupby(logged_names)] == fleet.ordered_names
+    for version in ("old", "new"):
+        assert_schedule_ran_once_for_each_time(fleet, version)
+    task_ids = [task_id for submits in waves for task_id in ids_of(submits)]
+    assert fleet.call("old", "read", *task_ids) == fleet.call("new", "read", *task_ids)

@@ -11,6 +11,7 @@ from pydantic import BaseModel, Field
 from buquet import Limit, Registry
 
 tasks = Registry()
+mixed_tasks = Registry()
 
 
 @dataclass
@@ -47,6 +48,12 @@ UNANNOTATED = [
 ]
 """Values that need no annotation since 0.12, among strings that look like them."""
 
+BYTES = b"\x00\xfe\xff"
+LABEL = [UUID(int=7), [date(2030, 1, 31), "2030-01-31"], {"net": Decimal("9.90"), "raw": BYTES}]
+"""Arguments that `str`, `list` and `dict` annotations accept since 0.13."""
+
+CELERY_VALUES = [UUID(int=7), Decimal("9.90"), datetime(2030, 1, 31, 9, 30, tzinfo=UTC), "zoë"]
+
 
 @tasks.task("bill")
 def bill(customer: Customer, lines: list[Line], due: date = BILL.due) -> Bill:
@@ -76,6 +83,35 @@ def refresh(full=False):
 @tasks.task("show")
 def show(values, padding=""):
     return repr(values)
+
+
+@mixed_tasks.task("pack")
+def pack(head: bytes, parts: list[bytes]) -> bytes:
+    return b"|".join([head, *parts])
+
+
+@mixed_tasks.task("label")
+def label(id: str, days: list, prices: dict):
+    return repr([id, days, prices])
+
+
+@mixed_tasks.task("thumbnail")
+def thumbnail():
+    return BYTES
+
+
+def prepare_mixed_values():
+    """Return calls whose annotations and values only go together since 0.13."""
+    producer = Registry()
+    bare_pack = producer.task("pack")(lambda head, parts: None)
+    bare_label = producer.task("label")(lambda id, days, prices: None)
+    return {
+        "annotated bytes": pack.prepare(BYTES, [b"a", b""]),
+        "bytes from a bare producer": bare_pack.prepare(BYTES, [b"a", b""]),
+        "JSON annotations": label.prepare(*LABEL),
+        "JSON annotations only on the worker": bare_label.prepare(*LABEL),
+        "bytes as a bare result": thumbnail.prepare(),
+    }
 
 
 def submit_with_keys(queue):

@@ -1,11 +1,12 @@
-"""The last release, which knows nothing of Celery, can look after a queue with calls and notes."""
+"""The last release can look after our Celery calls and notes, and its workers can run them."""
 
 import json
+import os
 from collections import Counter
 
 import pytest
 
-from tests.contrib.celery.processes.projects import Project
+from tests.contrib.celery.processes.projects import APPS, Project
 from tests.released import RELEASES
 from tests.released.code import released_package
 from tests.support.processes import await_true
@@ -30,6 +31,11 @@ def run_last_release(project, *arguments):
     assert "WARNING" not in done.stderr.upper()
     assert "ERROR" not in done.stderr.upper()
     return done.stdout
+
+
+def has_only_two_delayed_steps_left(project):
+    unfinished = project.queue.list(["pending", "running"], "plain.add")
+    return [task.available_at > project.queue.now() for task in unfinished] == [True, True]
 
 
 def group_values(project, group_id):
@@ -76,3 +82,24 @@ def test_last_release_lists_sweeps_copies_and_prunes_calls_and_notes(tmp_path):
             ("celery.chord_unlock", "pending"): 1,
         }
         assert source.evaluate(f"app.GroupResult.restore({group!r})") is None
+
+
+def test_both_versions_finish_workflows_that_the_other_has_begun(tmp_path):
+    old = {"PYTHONPATH": os.pathsep.join([str(released_package(RELEASES[-1])), str(APPS)])}
+    late_step = "add.s(10).set(countdown=3600)"
+    late_part = "add.s(3, 4).set(countdown=3600)"
+    with Project(tmp_path, "plain") as project:
+        for first, second in [(old, {}), ({}, old)]:
+            chain = project.send(f"add.s(1, 2) | {late_step} | add.s(100)")
+            chord = project.send(f"celery.chord([add.s(1, 2), {late_part}], total.s())")
+            worker = project.start_worker(**first)
+            await_true(lambda: has_only_two_delayed_steps_left(project), 120)
+            worker.stop()
+
+            for task in project.queue.list("pending", "plain.add"):
+                project.queue.run_now(task.id)
+            worker = project.start_worker(**second)
+
+            assert project.await_result(chain) == ("SUCCESS", 113)
+            assert project.await_result(chord) == ("SUCCESS", 10)
+            worker.stop()
