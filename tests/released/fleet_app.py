@@ -68,6 +68,10 @@ def relay(text, context):
     raise RescheduleError(3600)
 
 
+def submit_relay():
+    return relay.submit(LARGE).id
+
+
 def submit(wave):
     """Submit one of everything, and return the ids by name."""
     names = [f"{wave} {VERSION} {number}" for number in range(3)]

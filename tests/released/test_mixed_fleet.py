@@ -184,7 +184,8 @@ def assert_schedule_ran_once_for_each_time(fleet, name):
 
 def test_nothing_is_lost_or_out_of_order_while_both_versions_are_killed(fleet):
     queue = fleet.queue
-    relay = queue.submit("relay", {"text": LARGE})
+    # As in an upgrade, the old version creates the queue.
+    relay = queue.get(fleet.call("old", "submit_relay"))
     fleet.start("old")
     await_reschedule(fleet, relay.id, 1)
 
