@@ -11,7 +11,11 @@ from tests.released.compatibility import breaks
 from tests.released.record_surface import parameters
 from tests.released.snapshots import load
 
-ALLOWED = {}
+ALLOWED = {
+    r"buquet\.CancelledError: bases lack (HandlerSignal|Exception)": (
+        "`except Exception` swallowed a cancellation. The changelog has the upgrade step."
+    ),
+}
 """Deliberate changes, as patterns of what `breaks` reports, each with its reason."""
 
 
