@@ -379,22 +379,33 @@ def count_ends(task: Task | None) -> int:
 def soak_postgres(settings: Settings, log: Path, *, is_restricted: bool) -> Report:
     """Run it all on a new server, and count its deadlocks, which retries would otherwise hide."""
     with postgres_server(fsync=True) as server:
+        if is_restricted or settings.packages != (REPO,):
+            create_table(server, settings.packages[-1])
         url = create_restricted_role(server) if is_restricted else server.url()
         found = soak(settings, dict(os.environ) | {"BUQUET_URL": url}, log)
         return evolve(found, deadlocks=count_deadlocks(server))
 
 
+def create_table(server: Postgres, package: Path) -> None:
+    """Let one version create the table. An older one might not find a newer one's table."""
+    program = "import buquet, sys; store = buquet.connect(sys.argv[1]).store; "
+    program += "store.put('first', b''); store.delete(['first'])"
+    subprocess.run([sys.executable, "-c", program, server.url()], cwd=package, check=True)
+
+
 def create_restricted_role(server: Postgres) -> str:
-    """Create the table, and a role that may only read and write its rows. Return the role's URL."""
-    with connect(server.url()) as queue:
-        queue.store.put("first", b"")
-        queue.store.delete(["first"])
+    """Create a role that may only read and write the table's rows. Return the role's URL."""
     server.run(
         server.url(),
         """CREATE ROLE soak LOGIN PASSWORD 'soak';
         REVOKE CREATE ON SCHEMA public FROM PUBLIC;
         REVOKE TEMPORARY ON DATABASE postgres FROM PUBLIC;
-        GRANT SELECT, INSERT, UPDATE, DELETE ON buquet TO soak""",
+        DO $$
+        DECLARE place text := (SELECT schemaname FROM pg_tables WHERE tablename = 'buquet');
+        BEGIN
+            EXECUTE format('GRANT USAGE ON SCHEMA %I TO soak', place);
+            EXECUTE format('GRANT SELECT, INSERT, UPDATE, DELETE ON %I.buquet TO soak', place);
+        END $$""",
     )
     return server.url(login="soak:soak")
 
