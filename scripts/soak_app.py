@@ -9,13 +9,10 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
-from attrs import fields_dict
-
 from buquet import (
     PermanentError,
     RescheduleError,
     RetryableError,
-    Task,
     TaskContext,
     Worker,
     connect,
@@ -35,10 +32,6 @@ def log(*fields: object) -> None:
     """Append a line for scripts/soak_order.py. That is a single write, so no kill can tear it."""
     with Path(os.environ["SOAK_RUN_LOG"]).open("ab", buffering=0) as file:
         file.write(json.dumps(fields).encode() + b"\n")
-
-
-if "order_key" not in fields_dict(Task):
-    log("old worker", worker.settings.id, queue.ledger.by)
 
 
 @worker.task("work")

@@ -32,8 +32,6 @@ class RunLog:
     """When each task's handler first started."""
     ends: dict[tuple[str, int], int] = field(factory=dict)
     """When each run ended, by the task's id and its version at the claim."""
-    old_authors: set[str] = field(factory=set)
-    """The names under which the workers of a release without order keys write."""
 
     @classmethod
     def read(cls, path: Path) -> RunLog:
@@ -45,8 +43,6 @@ class RunLog:
                     log.first_starts.setdefault(task_id, number)
                 case ["end", task_id, version]:
                     log.ends[task_id, version] = number
-                case ["old worker", *names]:
-                    log.old_authors.update(names)
         return log
 
     def last_end(self, task: Task) -> int:
@@ -70,8 +66,6 @@ def find_disorder(
     tasks_by_key = defaultdict(list)
     for task in tasks:
         tasks_by_key[task.order_key].append(task)
-        if authors := log.old_authors.intersection(revision.by for revision in task.history):
-            yield f"{task.id} was changed by {min(authors)}, which doesn't know order keys"
         if task.status is TaskStatus.COMPLETED and log.last_end(task) < 0:
             yield f"{task.id} has completed without a logged run"
     for same_key in tasks_by_key.values():

@@ -128,18 +128,15 @@ def test_only_a_run_that_has_lost_its_lease_may_overlap_a_later_task(
     assert all(text in each for text, each in zip(expected, found, strict=True))
 
 
-def test_ordered_tasks_must_be_stored_in_order_and_left_alone_by_old_workers(
-    ordered_tasks, tmp_path
-):
+def test_ordered_tasks_must_be_stored_in_order(ordered_tasks, tmp_path):
     tasks, claimed_at = ordered_tasks
     first, second = claimed_at
     runs = [[event, *claim] for claim in claimed_at.items() for event in ("start", "end")]
 
-    def count(submits, *more_lines):
-        return len(list(find_disorder(tasks, submits, read_log(tmp_path, [*runs, *more_lines]))))
+    def count(submits):
+        return len(list(find_disorder(tasks, submits, read_log(tmp_path, runs))))
 
     assert count([OrderedSubmit([first, second], 1, 2)]) == 0
     assert count([OrderedSubmit([second], 1, 3), OrderedSubmit([first], 2, 4)]) == 0
     assert count([OrderedSubmit([second], 1, 2), OrderedSubmit([first], 3, 4)]) == 1
     assert count([OrderedSubmit([second, first], 1, 2)]) == 1
-    assert count([], ["old worker", tasks[0].history[-1].by]) == 2
