@@ -71,7 +71,7 @@ def test_a_function_overrides_its_registry(app):
 
     [task] = app.run(app.submit(ttl=2 * HOUR))
 
-    declared = (7, 4) if app.keeps("function defaults apply") else (3, 0)
+    declared = (7, 4) if app.keeps("function defaults apply") else (7, 0)
     assert (task.max_retries, task.priority) == declared
     assert (task.status, task.expires_at - task.available_at) == ("failed", 2 * HOUR)
 

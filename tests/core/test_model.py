@@ -139,6 +139,7 @@ def test_a_dict_of_a_task_has_all_its_fields_as_json() -> None:
         "cursor",
         "input_defaults",
         "output_defaults",
+        "open_options",
     }
     assert set(shown) == stored | {
         "name",

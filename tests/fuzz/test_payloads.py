@@ -159,6 +159,6 @@ def test_any_value_that_a_handler_returns_comes_back_or_fails_the_task(value: An
 
     done = queue.get(task.id)
     if done.last_error is None:
-        assert arrives_as(converted(value), done.result())
+        assert arrives_as(converted(value), done.output)
     else:
         assert done.last_error.startswith("PermanentError: output")

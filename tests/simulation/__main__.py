@@ -92,6 +92,7 @@ def _parser() -> argparse.ArgumentParser:
         ("recovery", "plans with overdue backlogs, and workers that die and are replaced"),
         ("groups", "plans on a store like PostgreSQL, whose groups and notifications go wrong"),
         ("ordered", "plans whose tasks have order keys"),
+        ("options", "plans whose producers leave options to the functions"),
     ):
         parser.add_argument(
             f"--{family}", action="store_const", dest="family", const=family, help=text

@@ -38,7 +38,7 @@ from buquet.core.records import ALL_TASK_TYPES
 from buquet.errors import HandlerOutdated, InvalidOptions, InvalidTransition, StoreError
 from buquet.store import Stored
 from buquet.testing import Crash
-from tests.simulation import forgetting, resuming
+from tests.simulation import declaring, forgetting, resuming
 from tests.simulation.dependency_rules import DependencyRules
 from tests.simulation.engine import START, Process, sleep_until
 from tests.simulation.limit_rules import LimitRules
@@ -146,6 +146,7 @@ class Part:
             | ({"key": act.key} if act.key else {})
             | ({"debounce": True} if act.on_conflict == "debounce" else {})
             | ({"customer": act.customers[index % len(act.customers)]} if act.customers else {})
+            | declaring.marks(act)
             for index, script in enumerate(act.scripts)
         ]
 
@@ -426,6 +427,8 @@ class Part:
             own = {"concurrency": self.plan.concurrency, "rate": self.plan.rate}
             options = own if task_type == "render" else {"limit": limit}
             options["fair"] = bool(self.progress.plan.tenants)
+            if self.plan.declares:
+                options |= declaring.OPTIONS | {"retry_policy": QUICK}
             worker.task(task_type, timeout_seconds=A_DAY, **options)(self.handle)
         return worker
 
@@ -518,6 +521,8 @@ def _ordered_calls(act: Act, inputs: list[dict[str, Any]]) -> list[tuple[str, An
 
 def _options(act: Act) -> Any:
     options: dict[str, Any] = {"max_retries": act.retries, "retry_policy": QUICK}
+    if act.by_name:
+        options = {}
     if act.forget:
         options["forget_input"] = act.forget
     if act.priority:

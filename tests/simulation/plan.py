@@ -101,6 +101,8 @@ class Act:
     """By how many seconds each task of a `submit` outlives the one before it."""
     forget: str | None = None
     """Their `forget_input`."""
+    by_name: bool = False
+    """Whether they leave their retries to their function."""
     duration: float | None = None
     """Of a pause."""
     order: str = ""
@@ -137,6 +139,8 @@ class Actor:
     """Whether its claims call every entry taken."""
     has_code: bool = False
     """Whether it knows the handlers when it submits, and so labels entries with their limit."""
+    declares: bool = False
+    """Whether its handlers have the options in `declaring.OPTIONS`."""
     types: tuple[str, ...] = ("job", "mail")
     sweeps: bool = True
     grace: float = 5.0

@@ -25,6 +25,7 @@ from buquet.store.journal import JOURNAL
 from buquet.sweeper import Sweeper
 from buquet.worker.execute.watchdog import TimedAttempt
 from tests.simulation import (
+    declaring,
     doorbell_plans,
     feature_plans,
     forgetting,
@@ -80,6 +81,7 @@ FAMILIES = {
     "recovery": recovery.make,
     "groups": group_plans.make,
     "ordered": ordered_plans.make,
+    "options": declaring.make,
 }
 
 THREADED = (
@@ -481,7 +483,8 @@ class _World:
 
     def _close(self) -> None:
         """Have fresh processes end what is left, and see that they find all of it."""
-        closer = self._part(CLOSER)
+        declares = any(actor.declares for actor in self.plan.actors)
+        closer = self._part(evolve(CLOSER, declares=declares))
         self.engine.start(closer.process, "main", lambda: self._finish_all(closer))
         self._go(self.engine.time + 120.0 * (ROUNDS + 5) + 3 * 3600 + 2 * A_DAY)
         if not closer.process.is_dead:

@@ -33,6 +33,7 @@ SEARCHED = {
     "recovery": 2000,
     "groups": 2000,
     "ordered": 2000,
+    "options": 2000,
 }
 """How many seeds of each family are tried before a fault counts as not found. Any change to the
 engine may repeat the search, so a rarer fault needs a plan aimed at it, or a direct test."""

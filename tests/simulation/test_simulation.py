@@ -68,6 +68,17 @@ def test_inputs_are_forgotten_however_their_tasks_end(seeds: range) -> None:
 
 
 @pytest.mark.parametrize("seeds", quarter_in_ci(range(60)), ids=str)
+def test_workers_apply_the_options_that_producers_leave_open(seeds: range) -> None:
+    seen: Counter[str] = Counter()
+    for seed in seeds:
+        outcome = run_seed(seed, "options")
+        assert outcome.violation is None, f"python -m tests.simulation --options --first {seed}"
+        seen += outcome.counts
+
+    assert seen["options applied"] > 0
+
+
+@pytest.mark.parametrize("seeds", quarter_in_ci(range(60)), ids=str)
 def test_no_entry_is_deleted_without_its_record(seeds: range) -> None:
     seen: Counter[str] = Counter()
     for seed in seeds:

@@ -27,7 +27,7 @@ from buquet.core.transitions import ALLOWED
 from buquet.ledger import control
 from buquet.store import Conflict, MemoryStore
 from buquet.testing import Crash
-from tests.simulation import forgetting
+from tests.simulation import declaring, forgetting
 from tests.simulation.engine import START, Process, current
 from tests.simulation.plan import Fate
 
@@ -60,9 +60,11 @@ MOVES = {
     "deferred": "defer",
     "brought forward": "run now",
     "unblocked": "unblock",
+    "options applied": "apply options",
 }
 MAY_MOVE_DEADLINES = {"rescheduled", "replayed", "replaced", "expired", "cancelled"}
 """The last two where a handler asked for more time, and it was not enough or not wanted."""
+COUNTED_EVENTS = {"deferred", "brought forward", "recovered", "replayed", "options applied"}
 BY_THE_OWNER = {"completed", "retried", "rescheduled", "released", "deferred"}
 TOLD = ("status", "version")
 """What a history tells of a task."""
@@ -370,7 +372,7 @@ class Witness(MemoryStore):
             self._written_at[new.id] = self.now()
         for task, revision in Commit.of(old, new, self.now()).revisions:
             self.tell(f"task {task.id} {revision.event} by {revision.by}")
-            if revision.event in ("deferred", "brought forward", "recovered", "replayed"):
+            if revision.event in COUNTED_EVENTS:
                 self.counts[revision.event] += 1
         if self.is_late and self._missing(new):
             self.owed.add(new.id)
@@ -386,6 +388,7 @@ class Witness(MemoryStore):
             if task.input["token"] in self.refused:
                 raise Violation(f"G1: {task.id} is stored, and its submit said that it is not")
             self._check_task(before.get(task.id), task)
+            _check_options(task)
             for rules in self.rules if revisions(before.get(task.id), task) else ():
                 rules.see_task(before.get(task.id), task)
 
@@ -606,6 +609,8 @@ class Witness(MemoryStore):
         if old is None or old.version == new.version:
             return
         events = {revision.event for revision in revisions(old, new)}
+        if "options applied" in events and old.expires_at is None:
+            old = evolve(old, expires_at=deadline)  # the rule `options` checks that deadline
         if deadline != old.expires_at and not events & MAY_MOVE_DEADLINES:
             raise Violation(f"G6: the deadline of {new.id} was moved by {events}")
         is_early = old.expires_at is None or self.now() < old.expires_at - UNSURE
@@ -702,11 +707,18 @@ def _runs(schedule: Schedule, until: datetime) -> list[datetime]:
     return [due for due in times if schedule.changed_at < due < ends_at]
 
 
+def _check_options(task: Task) -> None:
+    if problem := declaring.problem_with(task):
+        raise Violation(f"options: {task.id} {problem}")
+
+
 def _check_identity(old: Task, new: Task) -> None:
     for name in IMMUTABLE:
         if getattr(old, name) != getattr(new, name):
             raise Violation(f"G2: {name} of {new.id} has changed")
     is_replaced = any(each.event == "replaced" for each in revisions(old, new))
+    if old.input.get("by_name") and old.open_options:
+        old = evolve(old, max_retries=new.max_retries)  # the rule `options` checks it
     if not is_replaced and any(getattr(old, name) != getattr(new, name) for name in TERMS):
         raise Violation(f"G2: what was submitted as {new.id} has changed")
     if old.version == new.version and evolve(old, cursor=new.cursor) != new:

@@ -96,7 +96,7 @@ class Eager:
             elif revision.event == "brought forward":
                 self._postponed.pop(task.id, None)
                 self._due[task.id] = self._now
-            elif task.status is TaskStatus.PENDING:
+            elif task.status is TaskStatus.PENDING and revision.event != "options applied":
                 self._postpone(task)
 
     def _record_task_end(self, task: Task, revision: Revision, error: AttemptError | None) -> None:

@@ -354,6 +354,7 @@ class Drain:
     def _settle(self, batch: Batch, facts: Facts) -> Batch:
         # Release any claim that was stored although its write seemed to fail.
         batch = with_outcomes(batch, [], {}, facts)
+        batch = self._registry.with_declared_options(batch, facts)
         batch = self._ledger.dependencies.check(batch, facts)
         return self._ledger.settle(batch, facts, but=self._id, why_late=self._explain_expiry)
 

@@ -1,6 +1,7 @@
 """Planted faults test the simulation itself: it must find each of them."""
 
 from tests.simulation.faults import (
+    declaring,
     features,
     forgetting,
     groups,
@@ -26,6 +27,7 @@ MODULES = (
     recovery,
     groups,
     ordered,
+    declaring,
 )
 CATALOGS = [module.catalog for module in MODULES]
 FAULTS = {fault.name: fault for each in CATALOGS for fault in each.faults}
