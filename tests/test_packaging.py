@@ -87,7 +87,7 @@ def test_wheel_and_sdist_install_what_runs_and_has_types(python: Path, tmp_path:
         printed = run(python, "-m", "buquet", "--version", folder=tmp_path)
         assert printed == f"buquet {version('buquet')}\n"
 
-        migration = "buquet.contrib.django.outbox.migrations.0001_initial"
+        migration = "buquet.contrib.django.migrations.0001_initial"
         run(python, "-c", f"__import__({migration!r})", folder=tmp_path)
 
         program = tmp_path / "consumer.py"

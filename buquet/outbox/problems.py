@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import suppress
 from functools import partial
 
+from buquet.client.queue import Queue
 from buquet.core import texts
-from buquet.outbox import tenants, threads
+from buquet.outbox import stores, tenants, threads
 from buquet.outbox.rows import Row
 from buquet.outbox.table import ROW_OVERDUE_AFTER, TABLE_NAME, Table
 
 MAX_ROWS_LISTED = 20
 """How many outbox rows with an error `doctor` lists per database."""
+
+QueueOf = Callable[[str], Queue]
+"""Returns the queue of a row's backend."""
 
 
 def describe_refused_row(table: Table, row: Row) -> str:
@@ -23,19 +28,34 @@ def describe_refused_row(table: Table, row: Row) -> str:
     )
 
 
-def doctor_checks(table: Table, *, if_bypassed: str = "") -> Iterator[tuple[str, str, str]]:
+def describe_unread_rows(table: Table, queue_of: QueueOf) -> str:
+    """Return a message if overdue rows are for another store or in a tenant's table, or else ""."""
+    stranded = {} if table.is_bypassed() else _stranded_rows_by_backend(table, queue_of)
+    return next(iter(stranded.values()), "") or tenants.describe_unread_rows(table)
+
+
+def doctor_checks(table: Table, queue_of: QueueOf) -> Iterator[tuple[str, str, str]]:
     """Yield a table's checks for `doctor`, each as (name, problem or "", text if it is ok)."""
     try:
-        problems = threads.start_query(table, partial(_find_problems, table, if_bypassed))()
+        problems = threads.start_query(table, partial(_find_problems, table, queue_of))()
     except Exception as error:  # noqa: BLE001 -- an app's listener may raise anything
         problems = [f"Could not read database {table.database!r}: {error}"]
     for problem in problems or [""]:
         yield "outbox", problem, f"No refused or overdue rows in database {table.database!r}."
 
 
-def _find_problems(table: Table, if_bypassed: str) -> list[str]:
+def _stranded_rows_by_backend(table: Table, queue_of: QueueOf) -> dict[str, str]:
+    found = {}
+    for backend in table.count_by_backend(table.where()):
+        with suppress(Exception):  # a backend may have been removed, which its rows report
+            if problem := stores.describe_stranded_rows(table, backend, queue_of(backend)):
+                found[backend] = problem
+    return found
+
+
+def _find_problems(table: Table, queue_of: QueueOf) -> list[str]:
     if table.is_bypassed():
-        return [if_bypassed]
+        return table.describe_bypass()
     refused = ~table.where(error="")
     listed = table.select(refused, "id", "name", "error", "retry_at", limit=MAX_ROWS_LISTED)
     problems = [describe_refused_row(table, row) for row in listed]
@@ -44,7 +64,11 @@ def _find_problems(table: Table, if_bypassed: str) -> list[str]:
             f"In all, {count:,} rows of {TABLE_NAME} in database {table.database!r} have an error."
         )
     overdue = table.where(error="", created_at__lt=table.now() - ROW_OVERDUE_AFTER)
+    stranded = _stranded_rows_by_backend(table, queue_of)
+    problems += stranded.values()
     for backend, count in table.count_by_backend(overdue).items():
+        if backend in stranded:
+            continue
         problems.append(
             f"Database {table.database!r} has had {texts.count(count, 'row')} waiting for over a "
             f"minute. Start a worker, or run {table.sweep_command.format(backend=backend)}."

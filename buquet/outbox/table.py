@@ -49,7 +49,8 @@ class Table(ABC):
     def where(self, **lookups: Any) -> Condition:
         """Return the condition that columns have these values.
 
-        For other comparisons, add `__gt`, `__gte`, `__lt`, `__lte` or `__in` to a column's name.
+        For other comparisons, add `__gt`, `__gte`, `__lt`, `__lte`, `__in`, `__contains` or
+        `__endswith` to a column's name.
         """
 
     @abstractmethod
@@ -93,8 +94,12 @@ class Table(ABC):
         return False
 
     def is_bypassed(self) -> bool:
-        """Return whether the framework submits directly because the table doesn't exist."""
+        """Return whether the table is missing or read-only, so that there is nothing to relay."""
         return False
+
+    def describe_bypass(self) -> list[str]:
+        """Return what `doctor` should say about a table that is bypassed."""
+        return []
 
     def call_in_thread(self, query: Callable[[], T]) -> Future[T]:
         """Run a query in a new thread."""
@@ -110,7 +115,11 @@ class Table(ABC):
 
     def get(self, condition: Condition, row_id: int) -> Row | None:
         """Return a row if it still matches. Rows are read singly, since inputs may be large."""
-        found = self.select(condition & self.where(id=row_id), *Row._fields)
+        return self.first(condition & self.where(id=row_id))
+
+    def first(self, condition: Condition) -> Row | None:
+        """Return the oldest matching row."""
+        found = self.select(condition, *Row._fields, limit=1)
         return Row(*found[0]) if found else None
 
     def has_rows(self, condition: Condition) -> bool:

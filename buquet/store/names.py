@@ -6,7 +6,7 @@ import re
 from contextlib import suppress
 from pathlib import Path, PurePath
 from typing import Any, cast
-from urllib.parse import unquote
+from urllib.parse import parse_qsl, unquote, urlencode, urlsplit
 
 from buquet.errors import ConfigurationError
 from buquet.store.base import Store
@@ -30,6 +30,9 @@ _KEYWORDS_WITH_PASSWORD = re.compile(r"(?![^=]*:).*?password\s*=", re.IGNORECASE
 
 _URL_IN_TEXT = re.compile(r"(?<![\w+.-])[\w+.-]+://[^\s']*[^\s'.,?)]")
 
+_ADDRESS_PARAMETERS = ("host", "port", "dbname", "service", "table")
+"""The parameters of a PostgreSQL URL that choose a queue."""
+
 
 def url_of(store: Store) -> str:
     """Return the URL that names a store. It may not suffice to open it: see `full_url_of`."""
@@ -50,6 +53,26 @@ def full_url_of(store: Store) -> str:
     """Return the URL that opens a store again. It may hold a credential, so never show it."""
     url = getattr(store, PLUGIN_URL_ATTRIBUTE, None)
     return url if isinstance(url, str) else url_of(store)
+
+
+def address_of(store: Store) -> str:
+    """Return a text that is equal in all processes that use a store, and shows no credential.
+
+    Unlike `url_of`, it includes an S3 endpoint and a table, and leaves out how a process logs in.
+    """
+    url = url_of(store)
+    if url.startswith("sqlite:///"):  # each release's directory may link to one shared file
+        return f"sqlite:///{Path(url.removeprefix('sqlite:///')).resolve()}"
+    if url.startswith("s3://"):
+        with suppress(AttributeError, NotImplementedError):  # a custom bucket has no boto3 client
+            endpoint = urlsplit(cast(Any, store).client.meta.endpoint_url).netloc
+            return url if ".amazonaws." in endpoint else f"{url}?endpoint={endpoint}"
+    parts = _split(full_url_of(store))
+    if parts["scheme"] not in ("postgresql://", "postgres://") or "?" in parts["login"]:
+        return url
+    place = re.sub(r":5432\b", "", parts["place"]).rstrip("/")
+    query = sorted(pair for pair in parse_qsl(parts["query"]) if pair[0] in _ADDRESS_PARAMETERS)
+    return f"postgresql://{place}?{urlencode(query)}".rstrip("?")
 
 
 def redacted(url: str) -> str:

@@ -5,7 +5,7 @@ import io
 import json
 import os
 import sys
-from contextlib import redirect_stderr, redirect_stdout
+from contextlib import redirect_stderr, redirect_stdout, suppress
 from datetime import timedelta
 from functools import cached_property
 from textwrap import dedent, indent
@@ -17,13 +17,13 @@ from django.core.management import CommandError, call_command
 from django.db import transaction
 from django.test import override_settings
 
-from buquet import BuquetError
+from buquet import BuquetError, InvalidOptions
 from buquet.cli.app import app as command_line
 from buquet.cli.session import Site, within
 from buquet.contrib.django import submit_on_commit, tasks
 from buquet.contrib.django.queues import site_registry_hooks
 from tests.contract.ways import DIFFERENCES
-from tests.contrib.django.project.outbox import outbox_installed
+from tests.contrib.django.project.outbox import outbox_excluded, outbox_migrated
 
 IMPORTS = """
 import time
@@ -99,7 +99,9 @@ class App:
         stack.enter_context(patch.dict(os.environ))
         if self.submitted == "outbox":
             self.ways.add("commit")
-            stack.enter_context(outbox_installed())
+            stack.enter_context(outbox_migrated())
+        elif self.submitted == "commit":
+            stack.enter_context(outbox_excluded())
 
     def keeps(self, promise):
         """Whether the manual names none of its ways as an exception to a promise."""
@@ -208,7 +210,12 @@ class App:
             task_id = submit_on_commit(self.prepare(arguments, **options))
         return task_id or max(self.queue.list(), key=lambda task: task.updated_at).id
 
-    _submit_outbox = _submit_commit
+    def _submit_outbox(self, arguments, options):
+        with transaction.atomic():
+            task = self._call(self.function.using(**options), **arguments)
+        with suppress(InvalidOptions):  # a call with a key has no id if it was refused
+            return task.id
+        return max(self.queue.list(), key=lambda task: task.updated_at).id
 
     def _submit_schedule(self, arguments, options):
         before = {task.id for task in self.queue.list()}

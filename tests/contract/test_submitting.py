@@ -249,9 +249,10 @@ def test_every_option_of_a_submit_works_on_commit(app):
         with transaction.atomic():
             task_id = submit_on_commit(call)
         stored = max(app.queue.list(), key=lambda task: task.created_at)
-        # The site's key gives way.
-        has_key = any(map(options.get, ("unique", "idempotency_key", "order_key")))
-        assert task_id == (None if has_key else stored.id)
+        has_key = any(
+            map(({"unique": True} | options).get, ("unique", "idempotency_key", "order_key"))
+        )
+        assert task_id == ("" if has_key else stored.id)
         direct = options | {"idempotency_scope": f"direct {number}"}
         assert described(stored) == described(app.queue.submit("direct", **direct))
 

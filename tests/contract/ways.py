@@ -18,7 +18,7 @@ IN_THE_MANUAL = {
     "`@worker.task`": "worker",
     "Django's `@task`": "django",
     "submitting by name": "name",
-    "`submit_on_commit`": "commit",
+    "a submit that waits for a commit": "commit",
     "the outbox": "outbox",
     "a schedule": "schedule",
     "any command": "command",

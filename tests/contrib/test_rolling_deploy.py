@@ -75,7 +75,7 @@ def second_release(name, site):
         (f"def welcome({member})", f"def welcome({member}, language='en')"),
         ('task("report")', 'task("census", aliases=["report"])'),
     )
-    call = "mail.prepare(email" if name == "flask" else "mail.prepare(member.id"
+    call = "mail.prepare(email" if name == "flask" else "mail.submit(member.id"
     replace(
         site / views,
         (call, f"{call}, language='fr'"),

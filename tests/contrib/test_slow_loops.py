@@ -1,6 +1,5 @@
 """The warning of a loop of single submits to a bucket."""
 
-from contextlib import nullcontext
 from contextvars import ContextVar
 from itertools import count
 
@@ -14,7 +13,7 @@ from buquet.contrib.django import get_queue, submit_on_commit
 from buquet.contrib.flask import Buquet
 from buquet.store import MemoryStore
 from tests.contrib.buckets import new_buckets
-from tests.contrib.django.project.outbox import outbox_installed
+from tests.contrib.django.project.outbox import outbox_excluded, outbox_migrated
 
 ROUND_TRIP = 0.25
 
@@ -39,7 +38,7 @@ def test_a_loop_is_warned_of_once_after_ten_seconds(queue, clock, caplog, way):
         for _ in range(times):
             queue.submit("mail", 1) if way == "submit" else submit_on_commit(("mail", 1))
 
-    with outbox_installed() if way == "outbox" else nullcontext():
+    with outbox_migrated() if way == "outbox" else outbox_excluded():
         submit(1)
         clock.advance(hours=1)
         submit(39)

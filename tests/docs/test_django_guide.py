@@ -22,7 +22,6 @@ PAGE = ROOT / "docs" / "django.md"
 MIGRATING = ROOT / "docs" / "migrating.md"
 
 REST = """
-python manage.py migrate --verbosity 0
 python steps.py
 python manage.py test --verbosity 0
 buquet worker mysite.worker:worker --burst

@@ -298,7 +298,7 @@ def test_a_preloaded_site_keeps_its_data_outbox_and_queue_in_postgresql(postgres
     database = f'postgresql", "NAME": "postgres", "USER": "postgres", "PORT": {postgres.port}'
     site = folder / "on_django.py"
     code = site.read_text().replace('sqlite3", "NAME": ":memory:"', database)
-    site.write_text(code.replace("django.contrib.admin", "buquet.contrib.django.outbox"))
+    site.write_text(code.replace('"django.contrib.admin",', ""))
     env = os.environ | LIBRARIES | {"BUQUET_URL": url, "PGHOST": "127.0.0.1", "HOME": str(tmp_path)}
     manage = partial(subprocess.run, cwd=folder, env=env, check=True, timeout=120)
     manage([sys.executable, site, "migrate"])

@@ -142,6 +142,6 @@ def test_a_call_on_commit_has_one_deadline_although_it_begins_with_a_write(slow)
     queue = slow.queue(2, give_up_after=3)
 
     with pytest.raises(SubmitUnclear):
-        capture.store(queue, capture.capture(queue, ("job", None)).item)
+        capture.store(queue, capture.capture(queue, ("job", None)))
 
     assert slow.elapsed <= 3.3

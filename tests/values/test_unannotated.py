@@ -169,12 +169,12 @@ def test_annotated_value_keeps_its_type_in_a_resubmit_a_schedule_and_the_outbox(
     queue = tasks.queue
     first = finished(tasks, show.submit(ID))
     queue.schedules.save("daily", show.prepare(ID), cron="@daily")
-    columns, _ = rows.encode(capture.capture(queue, show.prepare(ID)).item, queue.now())
+    columns = rows.encode(capture.capture(queue, show.prepare(ID)), queue.now())
     row = rows.Row(1, queue.now(), "default", "show", "", columns["call"], "", None)
 
     for task in (queue.resubmit(first.id), queue.schedules.trigger("daily")):
         assert received(tasks, task) == repr(ID)
-    assert rows.decode(row, queue.intake)[0].note == first.input_defaults
+    assert rows.decode(row, queue.intake)[0][0].note == first.input_defaults
 
 
 def test_queued_values_arrive_after_annotations_that_name_their_types_are_added(tasks):

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from datetime import datetime
 
-from attrs import define, field
+from attrs import define, evolve, field
 
 from buquet.client.submit import build, unique
 from buquet.client.submit.build import MAX_BATCH_BYTES, Item
@@ -42,14 +42,22 @@ def serial_id(item: Item) -> str:
     """
     if item.order_key:
         return sequences.first_batch_id(item.order_key)
-    return unique.key_of(item).batch_id
+    return item.batch_id or unique.key_of(item).batch_id
 
 
 def receipt_batch_id(item: Item, receipt: str) -> str:
     """Return the id of the batch that shows whether the task of an outbox row has been stored."""
     if item.is_unique:
         return unique.key_of(item).batch_id
-    return keys.derived_batch_id("receipt", receipt)
+    return item.batch_id or keys.derived_batch_id("receipt", receipt)
+
+
+def with_receipts(items: Sequence[Item], receipt: str) -> list[Item]:
+    """Give each ordered item a receipt of its own, since any of them may begin a write."""
+    return [
+        evolve(item, receipt=f"{receipt}-{position}" if position else receipt)
+        for position, item in enumerate(items)
+    ]
 
 
 def store(ledger: Ledger, items: Sequence[Item], unclear_tasks: list[Task]) -> list[Task]:

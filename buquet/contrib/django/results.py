@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import fields
 from datetime import datetime
 from typing import Any
 
@@ -16,6 +17,7 @@ from django.core.exceptions import SuspiciousOperation
 from django.utils import timezone
 from django.utils.module_loading import import_string
 
+from buquet.client.deferred import undecided_error
 from buquet.contrib.django.compat import TASK_CLASSES, Task, TaskError, TaskResult, TaskResultStatus
 from buquet.contrib.django.loading import load_site
 from buquet.core.calls import DJANGO_PREFIX, is_django_call
@@ -130,11 +132,25 @@ def result_of(stored: StoredTask, task: Task) -> TaskResult:
     return result
 
 
-def deferred_result(task: Task, task_id: str | None, input: Mapping[str, Any]) -> TaskResult:
+class _UndecidedResult(TaskResult):  # type: ignore[misc]  # Django has no types
+    """The result of a call with a key, which has no id until its task is stored."""
+
+    __slots__ = ()
+
+    def __getattr__(self, name: str) -> Any:
+        if name == "id":
+            raise undecided_error(self.task.module_path, name)
+        raise AttributeError(f"'TaskResult' object has no attribute {name!r}", name=name)
+
+    def __repr__(self) -> str:
+        return f"<TaskResult of {self.task.module_path}, not stored yet>"
+
+
+def deferred_result(task: Task, task_id: str, input: Mapping[str, Any]) -> TaskResult:
     """Return the `TaskResult` of a task that will be stored when its transaction commits."""
-    return TaskResult(
+    result = (TaskResult if task_id else _UndecidedResult)(
         task=task,
-        id=task_id or "",
+        id=task_id,
         status=TaskResultStatus.READY,
         enqueued_at=None,
         started_at=None,
@@ -146,6 +162,17 @@ def deferred_result(task: Task, task_id: str | None, input: Mapping[str, Any]) -
         errors=[],
         worker_ids=[],
     )
+    if not task_id:
+        object.__delattr__(result, "id")
+    return result
+
+
+def update_result(result: TaskResult, stored: StoredTask) -> None:
+    """Give a result from `deferred_result` the state of its task, which has now been stored."""
+    current = result_of(stored, result.task)
+    for each in fields(current):
+        object.__setattr__(result, each.name, getattr(current, each.name))
+    object.__setattr__(result, "__class__", TaskResult)
 
 
 def not_completed_error(stored: StoredTask) -> TaskNotCompleted | None:

@@ -47,13 +47,13 @@ class AppOutbox:
             return []
         return [relay_of(table, queue) for table in tables]
 
-    def doctor_checks(self, db: Any) -> Iterator[tuple[str, str, str]]:
+    def doctor_checks(self, db: Any, queue: Queue) -> Iterator[tuple[str, str, str]]:
         """Yield the outbox's checks for `doctor`."""
         tables = self._tables(db)
         if not tables:
             yield "outbox", UNKNOWN_DATABASE_WARNING, ""
         for table in tables:
-            yield from problems.doctor_checks(table)
+            yield from problems.doctor_checks(table, lambda _: queue)
 
     def _tables(self, db: Any) -> list[SqlAlchemyTable]:
         table = self.outbox.table

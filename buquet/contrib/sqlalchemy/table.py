@@ -32,6 +32,8 @@ _COMPARISON_BY_LOOKUP: dict[str, Callable[[Any, Any], Condition]] = {
     "lt": operator.lt,
     "lte": operator.le,
     "in": lambda column, values: column.in_(values),
+    "contains": lambda column, text: column.contains(text, autoescape=True),
+    "endswith": lambda column, text: column.endswith(text, autoescape=True),
 }
 
 _MISSING_TABLE_CODES = re.compile(r"no such table|42P01|42S02|^\(1146,")

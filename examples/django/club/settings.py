@@ -10,7 +10,7 @@ DEBUG = True
 
 INSTALLED_APPS = [
     "club",
-    "buquet.contrib.django",  # for buquet: the commands of manage.py
+    "buquet.contrib.django",  # for buquet: its table, and the commands of manage.py
     "django.contrib.admin",
     "django.contrib.auth",
     "django.contrib.contenttypes",
@@ -21,7 +21,6 @@ INSTALLED_APPS = [
 TASKS = {  # for buquet
     "default": {
         "BACKEND": "buquet.contrib.django.backend.BuquetBackend",
-        "ENQUEUE_ON_COMMIT": True,  # inside a transaction, enqueue() waits for the commit
         "OPTIONS": {
             "max_retries": 50,  # for hours, to outlast an outage
             "retry_policy": RetryPolicy(initial_seconds=10, max_seconds=300),

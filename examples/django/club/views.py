@@ -7,7 +7,7 @@ from django.shortcuts import redirect, render
 from django.views.decorators.http import require_POST
 
 from buquet import CannotCancel
-from buquet.contrib.django import get_queue, submit_on_commit
+from buquet.contrib.django import get_queue
 from club.models import Member
 from club.tasks import remind, report, welcome
 from club.visitors import own_headers, own_task_or_404, own_tasks
@@ -28,7 +28,7 @@ def index(request):
         with transaction.atomic():
             member = sign_up.save()
             mail = welcome.using(headers=own_headers(request, f"Welcome {member.email}"))
-            submit_on_commit(mail.prepare(member.id))  # no mail if this is rolled back
+            mail.submit(member.id)  # no mail if this is rolled back
         messages.success(request, "Welcome! A mail is on its way.")
         return redirect("index")
     return render(request, "index.html", {"sign_up": sign_up, "meeting": Meeting()})

@@ -10,12 +10,12 @@ import pytest
 from django.contrib import admin
 from django.contrib.auth.models import Permission, User
 from django.core.management import call_command
-from django.db import transaction
 from django.test import Client, override_settings
 from django.urls import path
 
 from buquet import Queue, RescheduleError, TaskStatus, Worker
 from buquet.contrib.django import get_queue
+from tests.contrib.django.project.outbox import as_in_test_case
 from tests.contrib.django.project.settings import BACKEND
 from tests.contrib.django.project.shop.tasks import add, note
 from tests.docs.reading import ROOT, blocks, python_under
@@ -32,9 +32,8 @@ def _tables() -> None:
 def queue() -> Iterator[Queue]:
     """The queue of the site, in a transaction that is rolled back."""
     options = {"BACKEND": BACKEND, "OPTIONS": {"url": "memory:"}}
-    with override_settings(TASKS={"default": options}), transaction.atomic():
+    with override_settings(TASKS={"default": options}), as_in_test_case():
         yield get_queue()
-        transaction.set_rollback(True)
 
 
 def client(*permissions: str, **options: bool) -> Client:

@@ -10,7 +10,6 @@ from typing import Any
 
 import django
 import pytest
-from django.db import transaction
 from django.test import override_settings
 
 from buquet.contrib.django import get_queue
@@ -145,16 +144,6 @@ def test_the_higher_priority_goes_first_and_then_what_has_been_due_for_longer(
     make_worker(check=False).drain()
 
     assert DONE == ["first", "second", "third", "fourth"]
-
-
-def test_enqueue_is_immediate_and_not_rolled_back() -> None:
-    with transaction.atomic():
-        result = note.enqueue("inside")
-        assert get_queue().get(result.id).status == "pending"
-        transaction.set_rollback(True)
-
-    make_worker(check=False).drain()
-    assert DONE == ["inside"]
 
 
 if django.VERSION >= (6, 1):  # earlier tasks can't be pickled

@@ -152,7 +152,7 @@ def test_each_attempt_starts_with_an_empty_query_log(queue: Queue, worker: Worke
 
 @pytest.mark.parametrize(
     ("pool", "size"),
-    [(True, 4), ({"min_size": 2}, 2), ({"max_size": 5}, 5), ({"max_size": 7}, None), (False, None)],
+    [(True, 4), ({"min_size": 2}, 2), ({"max_size": 5}, 5), ({"max_size": 8}, None), (False, None)],
 )
 def test_a_worker_warns_of_a_pool_with_fewer_connections_than_threads(
     database: dict[str, Any], caplog: pytest.LogCaptureFixture, pool: object, size: int | None
@@ -165,14 +165,14 @@ def test_a_worker_warns_of_a_pool_with_fewer_connections_than_threads(
     assert found == ([str(size)] if size else [])
 
 
-def test_the_warning_counts_the_threads_of_hooks_too(database, caplog):
+def test_the_warning_counts_the_threads_of_hooks_and_the_outbox(database, caplog):
     database["OPTIONS"] = {"pool": {"max_size": 8}}
     worker = make_worker(threads=8)
     worker.stop()
 
     worker.run()
 
-    assert "This worker has 11 threads" in caplog.text
+    assert "This worker has 12 threads" in caplog.text
 
 
 @pytest.mark.parametrize(

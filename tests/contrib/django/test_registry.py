@@ -20,6 +20,7 @@ from buquet.contrib.django.backend import BuquetBackend
 from buquet.contrib.django.worker import make_worker
 from buquet.store.journal import Journal
 from buquet.testing import FakeClock
+from tests.contrib.django.project.outbox import as_in_test_case
 from tests.contrib.django.project.settings import BACKEND
 from tests.contrib.django.project.shop.tasks import DONE, add, note, render, thumbnail
 from tests.support.workers import claim_task
@@ -142,7 +143,7 @@ class TestOfASite(TestCase):
 
 def test_in_immediate_mode_tasks_have_run_when_they_have_been_submitted() -> None:
     at_once = {"BACKEND": BACKEND, "OPTIONS": {"url": "memory:", "immediate": True}}
-    with override_settings(TASKS={"default": at_once}), transaction.atomic():
+    with override_settings(TASKS={"default": at_once}), as_in_test_case():
         assert thumbnail.submit(7).result() == {"image": 7, "width": 120}
         assert add.enqueue(1, 2).return_value == 3
         assert transaction.get_connection().in_atomic_block

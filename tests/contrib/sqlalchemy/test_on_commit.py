@@ -9,6 +9,7 @@ import warnings
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import ContextVar
+from unittest.mock import patch
 
 import pytest
 import sqlalchemy
@@ -27,6 +28,7 @@ from buquet import (
     Queue,
     Registry,
     StoreUnavailable,
+    UnknownDependency,
     Worker,
     connect,
 )
@@ -115,7 +117,7 @@ class Program:
     def write(self):
         self.number += 1
         options = self.chance.choice(
-            [{}, {"unique": True}, {"ttl": 60}, {"depends_on": self.last_id}]
+            [{}, {"unique": True}, {"ttl": 60}, {"depends_on": self.last_id or None}]
         )
         call = self.job.using(**options).prepare(self.number)
         self.session.add(Row(id=self.number))
@@ -182,10 +184,32 @@ def test_random_programs_store_a_task_for_each_row_and_no_other(
         assert OUTBOX.forward(engine, program.queue) == 0, seed
         for task in program.queue.list():
             number, total = task.input["number"], total + 1
-            assert program.ids[number] in (task.id, None)
+            assert program.ids[number] in (task.id, "")
             assert task.headers == {"tenant": str(number)}
             assert list(task.depends_on) == list(filter(None, [program.needs[number]]))
     assert total > 100
+
+
+@pytest.mark.parametrize("key", [{"unique": True}, {"idempotency_key": "a"}, {"order_key": "a"}])
+def test_depending_on_a_call_with_a_key_is_refused(key):
+    queue = Queue(MemoryStore())
+
+    with Session() as session, session.begin():
+        first = submit_on_commit(("job", {"number": 1}, key), session=session, queue=queue)
+        second = ("job", {"number": 2}, {"depends_on": first})
+        with pytest.raises(UnknownDependency, match="submit_on_commit"):
+            submit_on_commit(second, session=session, queue=queue)
+
+    assert stored(queue) == {1}
+
+
+def test_a_row_is_forwarded_only_to_its_own_store(sqlite, tmp_path):
+    with connect(path=tmp_path / "a_b.db") as own, connect(path=tmp_path / "a.b.db") as other:
+        outage = patch.object(own.store, "commit", side_effect=StoreUnavailable("down"))
+        with outage, Session(sqlite) as session, session.begin():
+            submit_on_commit(("job", {"number": 1}), session=session, queue=own, outbox=OUTBOX)
+
+        assert (OUTBOX.forward(sqlite, other), OUTBOX.forward(sqlite, own)) == (0, 1)
 
 
 def test_an_outage_at_the_commit_names_the_tasks_and_leaves_the_session_usable(sqlite):

@@ -779,7 +779,7 @@ def test_rows_that_a_crash_left_in_a_tenants_outbox_are_reported(
     tenant_site, caplog, monkeypatch, reader
 ):
     site = tenant_site
-    monkeypatch.setattr(backlog, "TENANT_CHECK_SECONDS", 0)
+    monkeypatch.setattr(backlog, "UNREAD_CHECK_SECONDS", 0)
     with patch.object(commit.OutboxCall, "store"):
         commit_as_tenant(site, "engine")
     assert "acme" not in command(site.app, "doctor")

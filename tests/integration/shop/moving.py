@@ -16,7 +16,7 @@ from django.db import transaction
 from buquet import Limit
 
 settings.configure(
-    INSTALLED_APPS=["buquet.contrib.django", "buquet.contrib.django.outbox"],
+    INSTALLED_APPS=["buquet.contrib.django"],
     DATABASES={
         "default": {
             "ENGINE": "django.db.backends.sqlite3",

@@ -1,6 +1,6 @@
-"""The transactional outbox: add `buquet.contrib.django.outbox` to INSTALLED_APPS, and migrate.
+"""The transactional outbox of a Django site.
 
-`submit_on_commit` then saves each task as a row in the caller's transaction. After the commit, a
+A task that is submitted in a transaction is saved as a row in that transaction. After the commit, a
 *relay* submits the task to the queue and deletes the row. Rows send no model signals. The process
 that deletes a row sends `task_enqueued`.
 """

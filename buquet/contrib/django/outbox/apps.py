@@ -1,10 +1,10 @@
-"""The Django app that owns the outbox table."""
+"""An empty app, for projects that still list the outbox in INSTALLED_APPS."""
 
 from django.apps import AppConfig
 
 
 class OutboxConfig(AppConfig):  # type: ignore[misc]  # Django has no types
-    """The outbox as an app of a Django site."""
+    """Keeps the label by which such a project's routers know the outbox."""
 
     name = "buquet.contrib.django.outbox"
     label = "buquet_outbox"

@@ -1,0 +1,75 @@
+"""Stores a batch whose id was chosen earlier, because its tasks had to wait for a commit.
+
+Only one process may write a batch's first entry. So the producer's first try is an ordinary submit,
+and any other try creates the batch's object instead, on the condition that there is none. Should
+both succeed, the object counts, and the first entry is stale.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Sequence
+from datetime import datetime, timedelta
+
+from attrs import evolve
+
+from buquet.client.submit import build
+from buquet.client.submit.build import Item
+from buquet.core import index, keys
+from buquet.core.model import Batch, Task, changed
+from buquet.core.transitions import Facts
+from buquet.errors import StoreUnclear, SubmitUnclear
+from buquet.ledger.ledger import Ledger
+from buquet.store.base import unclear_submit_error
+
+MAX_ENTRY_AGE = timedelta(seconds=30)
+"""How far the time in a batch id may be behind, if it becomes the due time of the first entry.
+Polls skip very old entries."""
+
+MAX_ENTRY_LEAD = timedelta(seconds=1)
+"""How far that time may be ahead. A producer with a fast clock would otherwise delay its tasks."""
+
+
+def with_batch_id(group: Sequence[Item], now: datetime) -> list[Item]:
+    """Choose the id of the batch for a group of items, and return the items with that id."""
+    due = build.due_time(build.terms_of(group, now), now)
+    batch_id = keys.new_batch_id(secrets.randbits(128), *keys.split_minute(due))
+    return [evolve(item, batch_id=batch_id) for item in group]
+
+
+def store(
+    ledger: Ledger, group: Sequence[Item], facts: Facts, unclear_tasks: list[Task]
+) -> list[Task]:
+    """Store a group of items under their batch id, unless that has been done. Return their tasks.
+
+    For `unclear_tasks`, see `unique.store`.
+
+    Raises:
+        SubmitUnclear: if it is unclear whether they are stored.
+        StoreError: if they are not stored.
+    """
+    batch_id = group[0].batch_id
+    terms = build.terms_of(group, facts.now)
+    due = keys.first_entry_time(batch_id)
+    new = build.batch_with_id(batch_id, group, terms, facts, due)
+    age = build.due_time(terms, facts.now) - due
+    is_first_try = not (group[0].is_repeat or unclear_tasks)
+    try:
+        if is_first_try and -MAX_ENTRY_LEAD <= age <= MAX_ENTRY_AGE:
+            return list(ledger.create(new, facts).batch.tasks)
+        return _create_object_once(ledger, new)
+    except SubmitUnclear:
+        unclear_tasks.extend(new.tasks)
+        raise
+
+
+def _create_object_once(ledger: Ledger, new: Batch) -> list[Task]:
+    def edit(batch: Batch, facts: Facts) -> Batch:
+        if batch.tasks:
+            return batch
+        return index.with_tasks(batch, new.tasks, facts.now, facts.tail, wake=True)
+
+    try:
+        return list(ledger.change(new.id, edit, absent=changed(new, tasks=())).batch.tasks)
+    except StoreUnclear as error:
+        raise unclear_submit_error([task.id for task in new.tasks], error) from error

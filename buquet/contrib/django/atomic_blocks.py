@@ -1,0 +1,99 @@
+"""Finds the `atomic` blocks that this thread is in, and calls functions when they commit.
+
+A `TestCase` wraps each test in a transaction that never commits. That transaction doesn't count,
+and the outermost block inside it stands for a transaction: releasing its savepoint is its commit.
+Django has no hook for that, so in tests this wraps the connection's `savepoint_commit`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from attrs import define
+from django.db import connections
+
+
+def connections_in_transaction() -> list[Any]:
+    """Return this thread's connections that are inside `atomic`, not counting a `TestCase`'s."""
+    return [
+        connection
+        for connection in connections.all(initialized_only=True)
+        if connection.in_atomic_block
+        and (not is_in_test_case(connection) or _outermost_savepoint_in_test(connection))
+    ]
+
+
+def is_in_test_case(connection: Any) -> bool:
+    """Return whether a connection is in the transaction of a `TestCase`."""
+    return any(map(_is_of_test_case, connection.atomic_blocks))
+
+
+def after_commit(connection: Any, function: Callable[[], None]) -> Callback:
+    """Call a function if and when the work that a connection has done so far is committed."""
+    callback = Callback(function, connection, _outermost_savepoint_in_test(connection))
+    if callback.savepoint_id and "savepoint_commit" not in vars(connection):
+        connection.savepoint_commit = partial(_release_and_call, connection)
+    connection.on_commit(callback)
+    return callback
+
+
+def latest_callback(connection: Any) -> Callback | None:
+    """Return the last callback from `after_commit`, if one added now would run right after it."""
+    if connection.run_on_commit:
+        savepoint_ids, callback, *_ = connection.run_on_commit[-1]
+        if isinstance(callback, Callback) and savepoint_ids == set(connection.savepoint_ids):
+            return callback
+    return None
+
+
+@define(eq=False)
+class Callback:
+    """A function that waits for a commit."""
+
+    function: Callable[[], None]
+    _connection: Any
+    savepoint_id: str | None
+    """In a `TestCase`, the savepoint whose release counts as the commit."""
+    has_run: bool = False
+
+    def __call__(self) -> None:
+        """Call the function once, although `captureOnCommitCallbacks` may call this too."""
+        if not self.has_run:
+            self.has_run = True
+            self.function()
+
+    def is_rolled_back(self) -> bool:
+        """Return whether Django has dropped the callback."""
+        return not (self.has_run or any(self in each for each in self._connection.run_on_commit))
+
+
+def _is_of_test_case(block: Any) -> bool:
+    return getattr(block, "_from_testcase", False)
+
+
+def _outermost_savepoint_in_test(connection: Any) -> str | None:
+    outermost = None
+    blocks = reversed(connection.atomic_blocks)
+    savepoint_ids = reversed([None, *connection.savepoint_ids])  # the first block has no savepoint
+    for block, savepoint_id in zip(blocks, savepoint_ids, strict=False):
+        if _is_of_test_case(block):
+            return outermost
+        outermost = savepoint_id or outermost
+    return None
+
+
+def _release_and_call(connection: Any, savepoint_id: str) -> None:
+    type(connection).savepoint_commit(connection, savepoint_id)
+    due = []
+    others = []
+    for entry in connection.run_on_commit:
+        callback = entry[1]
+        if isinstance(callback, Callback) and callback.savepoint_id == savepoint_id:
+            due.append(callback)
+        else:
+            others.append(entry)
+    connection.run_on_commit = others
+    for callback in due:
+        callback()

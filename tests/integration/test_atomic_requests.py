@@ -1,0 +1,76 @@
+"""Under gunicorn with ATOMIC_REQUESTS, each committed submit runs once, and after its commit."""
+
+import os
+import socket
+import subprocess
+import sys
+from contextlib import ExitStack, suppress
+from http.client import HTTPException
+from itertools import product
+from pathlib import Path
+from urllib.request import urlopen
+
+import pytest
+
+from buquet import Queue, connect
+from buquet.core import sequences
+from tests.support.postgres import postgres_server
+from tests.support.processes import REPO, await_true
+
+ENDINGS = ("commit", "rollback", "kill", "callback") * 2
+KINDS = ("plain", "unique", "ordered", "dependent", "first", "second")
+
+
+@pytest.fixture
+def stack():
+    with ExitStack() as stack:
+        yield stack
+
+
+@pytest.mark.parametrize("store", ["sqlite", "postgres", "seaweed"])
+def test_committed_submits_survive_kills_and_failing_callbacks(store, request, stack, tmp_path):
+    postgres = stack.enter_context(postgres_server())
+    postgres.run(postgres.url(), "CREATE TABLE orders (number int)")
+    environment = os.environ | {"PYTHONPATH": str(REPO), "HOME": str(tmp_path)}
+    environment |= {"PGHOST": "127.0.0.1", "PGPORT": str(postgres.port), "PGUSER": "postgres"}
+    if store == "seaweed":
+        seaweed = request.getfixturevalue("seaweed")
+        environment |= {**seaweed.env, "BUQUET_URL": seaweed.url(tmp_path.name)}
+        queue = stack.enter_context(Queue(seaweed.store(tmp_path.name)))
+    else:
+        url = postgres.create_database() if store == "postgres" else f"sqlite:///{tmp_path}/q.db"
+        environment["BUQUET_URL"] = url
+        queue = stack.enter_context(connect(url))
+    listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+
+    def start(*arguments):
+        process = subprocess.Popen(
+            [sys.executable, "-m", *arguments],
+            cwd=Path(__file__).parent / "shop",
+            env=environment,
+            pass_fds=[listener.fileno()],
+        )
+        stack.enter_context(process)
+        stack.callback(process.terminate)
+        return process
+
+    assert start("atomic_requests", "migrate").wait(120) == 0
+    start("gunicorn", "--preload", f"--bind=fd://{listener.fileno()}", "atomic_requests")
+    start("atomic_requests", "buquet", "worker")
+    await_true(queue.workers, 120)
+
+    for order, ending in enumerate(ENDINGS):
+        with suppress(OSError, HTTPException):
+            address = f"http://127.0.0.1:{listener.getsockname()[1]}/{order}/{ending}"
+            urlopen(address, timeout=120).close()
+    await_true(lambda: not postgres.run(postgres.url(), "SELECT id FROM buquet_outbox"), 120)
+
+    tasks = queue.wait([task.id for task in queue.list(limit=None)], timeout=120)
+    committed = [order for order, ending in enumerate(ENDINGS) if ending != "rollback"]
+    found = sorted((task.input["order"], task.input["kind"]) for task in tasks)
+    assert found == sorted(product(committed, KINDS))
+    assert {(task.output, task.attempt) for task in tasks} == {(True, 1)}
+    ordered = sorted(
+        (task for task in tasks if task.order_key), key=lambda task: sequences.position(task.id)
+    )
+    assert [task.input["order"] for task in ordered] == committed
