@@ -31,7 +31,6 @@ from buquet.cli.settings import configurable_options
 from buquet.client.query.selection import Filters
 from buquet.client.sandbox import TEST_STORE_VARIABLE
 from buquet.client.schedules import ScheduleOptions
-from buquet.contrib.django.default_store import UNNAMED_STORE_VARIABLE
 from buquet.contrib.flask.loading import SITE_COMMAND_VARIABLE
 from buquet.handlers.handler import HandlerOptions
 from buquet.handlers.options import Deadline, SubmitOptions
@@ -244,5 +243,4 @@ def test_environment_variables_that_are_named_are_read() -> None:
         SITE_URL_VARIABLE,
         SYS_PATH_VARIABLE,
         TEST_STORE_VARIABLE,
-        UNNAMED_STORE_VARIABLE,
     }
