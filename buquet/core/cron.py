@@ -78,6 +78,11 @@ def to_standard_cron(line: Any, timezone: Any) -> tuple[Any, Any]:
     return line, timezone
 
 
+def has_zone_prefix(line: str) -> bool:
+    """Return whether a cron expression names its time zone, as in `TZ=Asia/Tokyo 0 3 * * *`."""
+    return bool(_CRON_WITH_TZ_PREFIX.fullmatch(line))
+
+
 def _zone_name(given: Any) -> Any:
     name = str(given) if isinstance(given, tzinfo) else given
     return "UTC" if name in ("utc", "Z") else name

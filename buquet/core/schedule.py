@@ -31,6 +31,9 @@ MAX_CATCH_UP_RUNS = 100
 
 MIN_INTERVAL_SECONDS = 1.0
 
+SHORTEST_DAY = timedelta(hours=23)
+"""The length of the day on which daylight saving time begins."""
+
 MAX_PLAN_AHEAD = timedelta(days=7)
 """If a schedule's tasks were created further ahead than this, a clock was wrong. Even a worker that
 sweeps only once a day creates them just three days ahead."""
@@ -266,6 +269,29 @@ class Schedule:
             return []
         missed = evolve(old, catch_up=CatchUp.ALL).to_plan(now, now)
         return [due for due in missed if next(self.back_from(due), None) == due][-most:]
+
+    def takes_over_at(self, old: Schedule, now: datetime) -> datetime:
+        """Return the time after which this replacement of `old` has its first run.
+
+        That is `now`, unless a daily or rarer schedule moves to another time zone. If its time of
+        day has passed in only one of the zones, that day's run would be repeated or skipped.
+        """
+        is_moved = self.cron and self.cron == old.cron and self.timezone != old.timezone
+        coming = list(islice(self.after(now), 2)) if is_moved and old.is_enabled else []
+        if len(coming) < 2 or coming[1] - coming[0] < SHORTEST_DAY:
+            return now
+
+        def in_old_zone(due: datetime) -> datetime:
+            return due.astimezone(self._zone).replace(tzinfo=zone(old.timezone))
+
+        done_until = min(now, old.planned_until)
+        if old.starts_at <= in_old_zone(coming[0]) <= done_until:
+            return coming[0]
+        latest = next(self.back_from(now), None)
+        # If the zones agree, `inherited` makes up for that run.
+        if latest and in_old_zone(latest) > done_until and in_old_zone(latest) != latest:
+            return latest - timedelta.resolution
+        return now
 
     def is_misplanned(self, now: datetime, until: datetime) -> bool:
         """Return whether runs were created implausibly far ahead, as by a clock that was fast.

@@ -209,3 +209,33 @@ def test_restart_of_unchanged_app_does_not_rewrite_schedule_owners(world, queue)
         _record_owners(world.queue(store), [app], [schedule])
 
     assert not [call for call in store.calls if call.op == "put"]
+
+
+@pytest.mark.parametrize("zone", ["Asia/Tokyo", "America/New_York", "Africa/Accra"])
+@pytest.mark.parametrize("hours_until_move", [3, 7, 14, 15, 17, 21])
+def test_a_daily_schedule_runs_once_a_day_while_it_moves_to_another_zone(zone, hours_until_move):
+    world = World()
+    queue = world.queue()
+    queue.schedules.save("s", "ok", cron="0 3 * * *")
+    for hour in range(49):
+        if hour >= hours_until_move:  # as each starting worker does
+            queue.schedules.save("s", "ok", cron="0 3 * * *", timezone=zone)
+        queue.schedules.plan()
+        world.clock.advance(hours=1)
+
+    runs = sorted(task.scheduled_for for task in queue.list("pending"))
+    local = [due if due == THREE else due.astimezone(ZoneInfo(zone)) for due in runs]
+    assert [(due.day - THREE.day, due.hour) for due in local] == [(0, 3), (1, 3)]
+
+
+def test_a_frequent_schedule_keeps_its_pace_in_another_zone():
+    world = World()
+    queue = world.queue()
+    queue.schedules.save("s", "ok", cron="0 * * * *")
+    for hour in range(12):
+        zone = "UTC" if hour < 8 else "America/New_York"
+        queue.schedules.save("s", "ok", cron="0 * * * *", timezone=zone)
+        world.clock.advance(hours=1)
+        queue.schedules.plan()
+
+    assert len(list(queue.list("pending"))) == 12

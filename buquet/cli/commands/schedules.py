@@ -92,8 +92,11 @@ def add(  # noqa: PLR0913 -- each is an option of the command
     ] = None,
     every: Annotated[timedelta | None, options.duration("The time between two runs.")] = None,
     timezone: Annotated[
-        str, options.option("ZONE", "The time zone of the cron expression: Europe/Berlin.")
-    ] = "UTC",
+        str | None,
+        options.option(
+            "ZONE", "The cron expression's time zone: Europe/Berlin. Default: UTC, or Django's."
+        ),
+    ] = None,
     ttl: Annotated[
         Any,
         typer.Option(
@@ -129,11 +132,10 @@ def add(  # noqa: PLR0913 -- each is an option of the command
             value,
             cron=cron,
             every=every,
-            timezone=timezone,
             starts_at=starts_at,
             ends_at=ends_at,
             catch_up=catch_up,
-            **session.given(ttl=ttl, **asdict(execution)),
+            **session.given(timezone=timezone, ttl=ttl, **asdict(execution)),
         )
         _print_next_run(session, schedule, queue.now())
 

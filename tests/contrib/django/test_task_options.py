@@ -339,25 +339,30 @@ def test_a_schedule_is_saved_in_the_store_of_its_backend_until_it_is_dropped(
 
 
 @pytest.mark.parametrize(
-    ("zone", "given", "ids"),
-    [("Asia/Tokyo", "", ["buquet.W002"]), ("Asia/Tokyo", "timezone='UTC', ", []), ("UTC", "", [])],
+    ("timing", "zone"),
+    [
+        ('"0 3 * * *"', "Asia/Tokyo"),
+        ('"0 3 * * *", timezone="UTC"', "UTC"),
+        ('"TZ=Europe/Berlin 0 3 * * *"', "Europe/Berlin"),
+        ("every=60", "UTC"),
+    ],
 )
-def test_a_cron_line_without_a_zone_stays_in_utc_with_a_warning(
-    deploy: Deploy, zone: str, given: str, ids: list[str]
+def test_a_cron_line_defaults_to_the_sites_time_zone(
+    deploy: Deploy, timing: str, zone: str
 ) -> None:
-    with override_settings(TIME_ZONE=zone):
-        deploy(DIGEST.replace("arguments", f"{given}arguments"))
-
-        assert [each.id for each in run_checks()] == ids
-        assert make_worker().declare_schedules()[0].timezone == "UTC"
-
-
-@pytest.mark.parametrize("prefix", ["CRON_TZ=Asia/Tokyo", "TZ=Europe/Berlin", "CRON_TZ=UTC"])
-def test_a_cron_line_that_names_its_zone_gets_no_warning(deploy: Deploy, prefix: str) -> None:
     with override_settings(TIME_ZONE="Asia/Tokyo"):
-        deploy(DIGEST.replace('periodic("', f'periodic("{prefix} '))
+        deploy(DIGEST.replace('"0 3 * * *"', timing))
 
         assert run_checks() == []
+        assert make_worker().declare_schedules()[0].timezone == zone
+
+
+def test_schedules_from_code_and_commands_default_to_the_sites_time_zone() -> None:
+    with override_settings(TIME_ZONE="Asia/Tokyo"):
+        get_queue().schedules.save("code", thumbnail.prepare(1), cron="@daily")
+        call_command("buquet", "schedule", "add", "command", "--type=job", "--cron=@daily")
+
+        assert [each.timezone for each in get_queue().schedules] == ["Asia/Tokyo"] * 2
 
 
 # --- deploys
