@@ -5,6 +5,7 @@ import io
 import unittest
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from datetime import timedelta
+from functools import partial
 from unittest.mock import Mock, patch
 
 import pytest
@@ -19,6 +20,7 @@ from buquet import (
     ConfigurationError,
     InvalidOptions,
     Registry,
+    RetryPolicy,
     StoreUnavailable,
     Task,
     UnknownDependency,
@@ -502,6 +504,61 @@ def test_the_check_says_where_the_setting_belongs(configure):
     [message] = run_checks()
 
     assert "next to BACKEND" in message.msg
+
+
+# --- progress
+
+
+def run_failing_once(step_block, task_block):
+    """Run a resumable task whose first attempt fails at step 6. Return its commits and reports."""
+    worker = make_worker(check=False)
+    committed, resumed_from = [], []
+
+    @worker.task("import", retry_policy=RetryPolicy(initial_seconds=0.001))
+    def run(_, context):
+        last = context.task.last_progress
+        resumed_from.append(last and (last.fraction, last.data))
+        with task_block():
+            for step in range((last and last.data) or 0, 10):
+                with step_block():
+                    transaction.on_commit(partial(committed.append, step))
+                    context.report_progress(step / 10, data=step + 1)
+                    assert (step, context.attempt) != (6, 1)
+
+    get_queue().submit("import")
+    worker.drain(retries=True)
+    return committed, resumed_from[1]
+
+
+@pytest.mark.parametrize(
+    ("step_block", "task_block", "data"),
+    [
+        (nullcontext, transaction.atomic, None),
+        (transaction.atomic, transaction.atomic, None),
+        (transaction.atomic, nullcontext, 6),
+    ],
+)
+def test_a_retry_resumes_from_the_last_committed_report(step_block, task_block, data):
+    assert run_failing_once(step_block, task_block) == (list(range(10)), (0.6, data))
+
+
+def test_reports_in_a_transaction_share_a_callback_and_a_savepoint_discards_its_own():
+    worker = make_worker(check=False)
+
+    @worker.task("import", max_retries=0)
+    def run(_, context):
+        with transaction.atomic():
+            for step in range(100):
+                context.report_progress(0, data=step)
+            assert len(connection.run_on_commit) == 1
+            with rolled_back():
+                context.report_progress(0, data="undone")
+        raise ValueError
+
+    task = get_queue().submit("import")
+    worker.drain()
+
+    assert get_queue().get(task.id).last_progress.data == 99
 
 
 # --- a site's own tests
