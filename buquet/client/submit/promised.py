@@ -19,6 +19,7 @@ from buquet.core import index, keys
 from buquet.core.model import Batch, Task, changed
 from buquet.core.transitions import Facts
 from buquet.errors import StoreUnclear, SubmitUnclear
+from buquet.handlers.resolve import Terms
 from buquet.ledger.ledger import Ledger
 from buquet.store.base import unclear_submit_error
 
@@ -32,7 +33,7 @@ MAX_ENTRY_LEAD = timedelta(seconds=1)
 
 def with_batch_id(group: Sequence[Item], now: datetime) -> list[Item]:
     """Choose the id of the batch for a group of items, and return the items with that id."""
-    due = build.due_time(build.terms_of(group, now), now)
+    due = _due_time(build.terms_of(group, now), now)
     batch_id = keys.new_batch_id(secrets.randbits(128), *keys.split_minute(due))
     return [evolve(item, batch_id=batch_id) for item in group]
 
@@ -48,11 +49,9 @@ def store(
         SubmitUnclear: if it is unclear whether they are stored.
         StoreError: if they are not stored.
     """
-    batch_id = group[0].batch_id
     terms = build.terms_of(group, facts.now)
-    due = keys.first_entry_time(batch_id)
-    new = build.batch_with_id(batch_id, group, terms, facts, due)
-    age = build.due_time(terms, facts.now) - due
+    new = build.batch(group, terms, facts)
+    age = _due_time(terms, facts.now) - keys.first_entry_time(new.id)
     is_first_try = not (group[0].is_repeat or unclear_tasks)
     try:
         if is_first_try and -MAX_ENTRY_LEAD <= age <= MAX_ENTRY_AGE:
@@ -61,6 +60,11 @@ def store(
     except SubmitUnclear:
         unclear_tasks.extend(new.tasks)
         raise
+
+
+def _due_time(terms: Sequence[Terms], now: datetime) -> datetime:
+    first_due = max(min(each.available_at for each in terms), now)
+    return min(first_due, keys.LAST_ID_TIME)
 
 
 def _create_object_once(ledger: Ledger, new: Batch) -> list[Task]:

@@ -224,6 +224,18 @@ def test_a_registry_that_is_bound_to_the_sites_queue_waits_too():
     assert stored_ids() == []
 
 
+def test_a_task_by_name_gets_its_functions_options_from_the_worker():
+    with store_down(), transaction.atomic():
+        task_id = submit_on_commit(("unimported", None))
+    worker = make_worker(check=False)
+    worker.task("unimported", max_retries=0, ttl=60)(lambda _: 1 / 0)
+
+    worker.drain()
+
+    task = get_queue().get(task_id)
+    assert (task.status, task.attempt, bool(task.expires_at)) == ("failed", 1, True)
+
+
 def test_an_async_view_submits_immediately_without_the_database():
     async def view():
         return thumbnail.submit(1)
