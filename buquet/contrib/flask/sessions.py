@@ -16,8 +16,8 @@ from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.orm import Session, scoped_session
 from sqlalchemy.pool import Pool, QueuePool, SingletonThreadPool, StaticPool
 
-from buquet.contrib.sqlalchemy import this_thread, transaction_of
 from buquet.contrib.sqlalchemy.outbox import logger
+from buquet.contrib.sqlalchemy.transactions import this_thread, transaction_of
 from buquet.events.hooks import submit_scope
 
 _scoped_sessions: WeakValueDictionary[int, scoped_session[Any]] = WeakValueDictionary()
@@ -105,6 +105,14 @@ def keeping_apart(app_context: AbstractContextManager[object], db: Any) -> Itera
                     after_teardown.callback(_show_changes, session, commits)
                     after_teardown.callback(_end_session, scoped)
         yield
+
+
+def sessions_in_use(db: Any) -> list[Session]:
+    """Return the sessions of the current thread or context, with Flask-SQLAlchemy's first."""
+    scoped_of_db = _scoped_session_of(db)
+    own = getattr(db, "session", None) if scoped_of_db is None else _current_session(scoped_of_db)
+    others = _current_sessions(db).values()
+    return [own, *others] if isinstance(own, Session) else [*others]
 
 
 def _current_sessions(db: Any) -> dict[scoped_session[Any], Session]:

@@ -13,7 +13,7 @@ from unittest.mock import patch
 
 import pytest
 import sqlalchemy
-from flask import Flask, g
+from flask import Flask, current_app, g
 from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy import Column, Integer, create_engine, event, text
 from sqlalchemy.exc import DataError, DBAPIError, PendingRollbackError, SQLAlchemyError
@@ -379,6 +379,12 @@ def site(sqlite):
             each.session.get_bind().dispose()
 
 
+def submit_now(function, *args):
+    """Submit through the queue, which doesn't wait for the session's writes."""
+    [task] = current_app.extensions["buquet"].queue.submit_many([function.prepare(*args)])
+    return task
+
+
 @MODES
 @pytest.mark.parametrize("kind", ["extension", "scoped"])
 @pytest.mark.parametrize(("end", "rows"), [("commit", {1, 2}), ("rollback", {2})])
@@ -390,10 +396,10 @@ def test_tasks_and_hooks_leave_the_session_of_their_caller_alone(
 
     with site.app.test_request_context():
         site.session.add(row := Row(id=1))
-        site.job.submit(2)
+        submit_now(site.job, 2)
         site.buquet.worker(site.app).drain()
         site.buquet.queue.pause()
-        site.buquet.queue.mark_expired(site.job.submit(3).id)
+        site.buquet.queue.mark_expired(submit_now(site.job, 3).id)
         assert row in site.session
         getattr(site.session, end)()
 
@@ -438,7 +444,7 @@ def test_a_task_that_only_reads_expires_no_row_of_its_caller(site):
     site = site("scoped", BUQUET_IMMEDIATE="eager")
 
     with site.app.app_context():
-        site.job.submit(2)
+        submit_now(site.job, 2)
         row = site.session.get(Row, 2)
         site.buquet.task("count")(lambda: site.session.query(Row).count()).submit()
 
@@ -459,7 +465,7 @@ def test_a_task_keeps_its_callers_change_to_a_child_row(sqlite, site):
         site.session.add(order := Order(id=1, parts=[Order(id=2, count=1)]))
         site.session.commit()
         order.parts[0].count = 5
-        site.job.submit(2)
+        submit_now(site.job, 2)
         site.session.commit()
 
         assert site.session.get(Order, 2).count == 5
@@ -503,7 +509,7 @@ def test_a_task_does_not_roll_back_its_caller_in_a_database_in_memory(kind):
         Base.metadata.create_all(engine := site.session.get_bind())
         site.session.add(Row(id=1))
         site.session.flush()
-        count.submit()
+        submit_now(count)
         site.session.commit()
         assert saved(engine) == {1}
     engine.dispose()
@@ -524,7 +530,7 @@ def test_a_task_has_its_own_session_of_the_extension_in_a_database_in_memory(end
         with site.session.begin():
             site.session.add(Row(id=1))
             site.session.flush()
-            add.submit()
+            submit_now(add)
         assert saved(engine) == rows
     engine.dispose()
 
@@ -536,7 +542,7 @@ def test_a_task_does_not_wait_for_the_lock_of_its_caller(sqlite, site, write):
     with site.app.app_context():
         getattr(site.session, write)([Row(id=1)])
         site.session.flush()
-        site.job.submit(2)
+        submit_now(site.job, 2)
         site.session.commit()
 
     assert saved(sqlite) == {1, 2}
@@ -570,7 +576,7 @@ def test_a_task_borrows_a_session_on_postgresql_only_if_it_has_locked_rows(
         with suppress(DataError):
             site.session.execute(text(statement))
         site.session.add(Row(id=3))
-        renumber.submit()
+        submit_now(renumber)
 
     assert saved(postgres) == rows
 
@@ -579,11 +585,11 @@ def test_a_failed_flush_in_a_borrowed_session_fails_the_caller_but_no_later_task
     site = site("scoped", BUQUET_IMMEDIATE=True)
 
     with site.app.app_context():
-        site.job.submit(2)
+        submit_now(site.job, 2)
         site.session.add(Row(id=1))
         site.session.flush()
-        site.job.using(max_retries=0).submit(2)
-        site.job.submit(3)
+        submit_now(site.job.using(max_retries=0), 2)
+        submit_now(site.job, 3)
         with pytest.raises(PendingRollbackError):  # row 1 is lost
             site.session.commit()
 
@@ -595,7 +601,7 @@ def test_a_task_stays_within_the_transaction_of_a_fixture(sqlite, site):
 
     with sqlite.connect() as connection, connection.begin() as outer, site.app.app_context():
         site.session(bind=connection)
-        site.job.submit(2)
+        submit_now(site.job, 2)
         assert site.session.query(Row).count() == 1
         outer.rollback()
 
@@ -624,8 +630,8 @@ if hasattr(Session(), "join_transaction_mode"):
             session(bind=connection, join_transaction_mode="create_savepoint")
             session.add(row := Row(id=1))
             getattr(session, before)()
-            fail.submit()
-            site.job.submit(4)
+            submit_now(fail)
+            submit_now(site.job, 4)
             site.buquet.worker(site.app).drain()
 
             assert row in session
@@ -656,7 +662,7 @@ def test_the_objects_of_a_caller_show_what_a_task_has_committed(site, steps):
             getattr(site.session, step)()
 
     with site.app.app_context():
-        site.job.submit(2)
+        submit_now(site.job, 2)
         row = site.session.get(Row, 2)
         delete.submit()
         assert (row is not None, site.session.get(Row, 2)) == (True, None)
@@ -689,7 +695,7 @@ def view_with_hook(site, number):
     site.buquet.on_expired(expired.append)
     with site.app.test_request_context():
         site.session.add(Row(id=number))
-        site.buquet.queue.mark_expired(site.job.submit(0).id)
+        site.buquet.queue.mark_expired(submit_now(site.job, 0).id)
         assert expired
         site.session.commit()
         return site.session()
@@ -735,7 +741,7 @@ def test_a_view_keeps_its_rows_in_an_unnamed_session_from_the_extensions_factory
 
     with site.app.test_request_context():
         still_empty = site.session()
-        site.buquet.queue.mark_expired(site.job.submit(0).id)
+        site.buquet.queue.mark_expired(submit_now(site.job, 0).id)
         still_empty.add(Row(id=1))
         site.session.commit()
 

@@ -196,7 +196,7 @@ def test_a_call_flushes_nothing(site):
 @ON_SQLITE
 def test_a_call_without_a_commit_is_warned_of(site, caplog):
     task_id = site.call(1)
-    site.session.close()
+    site.session.rollback()
 
     [warning] = logged(caplog, "WARNING")
     assert task_id in warning
