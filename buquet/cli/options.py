@@ -207,8 +207,9 @@ class ExecutionOptions:
 
     priority: Annotated[int, number(-100, 100, "From -100 to 100; higher runs first.")] = 0
     max_retries: Annotated[
-        int, number(0, 1_000_000, "How many times to retry a failed attempt.")
-    ] = 3
+        int | None,
+        number(0, 1_000_000, "How many times to retry. Default: the function's, or else 3."),
+    ] = None
     timeout_seconds: Annotated[
         float | None,
         option(

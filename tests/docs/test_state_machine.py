@@ -38,6 +38,7 @@ TRANSITIONS: dict[str, Callable[[Task, Facts], Task]] = {
     "defer": lambda task, now: transitions.defer(task, now, error="e"),
     "run now": transitions.run_now,
     "unblock": transitions.unblock,
+    "apply options": lambda task, now: transitions.apply_options(task, now, expires_at=None),
     "cascade": lambda task, now: transitions.cascade(
         task,
         now,
