@@ -24,11 +24,6 @@ _scoped_sessions: WeakValueDictionary[int, scoped_session[Any]] = WeakValueDicti
 """Every `scoped_session` of this process, by its id."""
 
 
-def track(sessions: Iterable[scoped_session[Any]]) -> None:
-    """Protect these sessions from the teardown that follows a task or a hook."""
-    _scoped_sessions.update({id(scoped): scoped for scoped in sessions})
-
-
 def _track_all() -> None:
     """Track each `scoped_session`, or a teardown could remove it and discard a view's rows.
 
@@ -39,11 +34,22 @@ def _track_all() -> None:
     @wraps(initialize)
     def initialize_and_track(scoped: scoped_session[Any], *args: Any, **kwargs: Any) -> None:
         initialize(scoped, *args, **kwargs)
-        track([scoped])
+        _scoped_sessions[id(scoped)] = scoped
 
     scoped_session.__init__ = initialize_and_track  # type: ignore[method-assign, assignment]
+    _scoped_sessions.update({id(scoped): scoped for scoped in _search_heap()})
+
+
+def _search_heap() -> list[scoped_session[Any]]:
     kinds = (scoped_session, *scoped_session.__subclasses__())
-    track(each for each in gc.get_referrers(*kinds) if type(each) in kinds)
+    found = gc.get_referrers(*kinds)
+    # The search skips what `gc.freeze` has frozen. If that includes the class, whose MRO refers to
+    # it, it may include instances.
+    if not any(each is scoped_session.__mro__ for each in found):
+        gc.unfreeze()
+        found = gc.get_referrers(*kinds)
+        gc.freeze()
+    return [each for each in found if type(each) in kinds]
 
 
 _track_all()
@@ -80,14 +86,14 @@ def engines_of(app: object, db: Any, sessions: Iterable[scoped_session[Any]]) ->
 
 
 @contextmanager
-def keeping_apart(app_context: AbstractContextManager[object], db: Any) -> Iterator[None]:
+def keeping_apart(app_context: AbstractContextManager[object]) -> Iterator[None]:
     """Enter an application context, whose code and teardown leave the caller's sessions alone.
 
     A task or a hook may run in a view's thread, and so in the scope of the view's session. It
     gets a new session, unless the caller has uncommitted writes. Then it borrows the caller's,
     as its own could wait forever for the caller's locks, or roll back a shared connection.
     """
-    callers = _current_sessions(db)
+    callers = _current_sessions()
     commits = getattr(this_thread, "commits", 0)
     with ExitStack() as after_teardown, app_context, ExitStack() as before_teardown:
         if submit_scope.get():  # or the next task would take them for its caller's
@@ -111,13 +117,11 @@ def sessions_in_use(db: Any) -> list[Session]:
     """Return the sessions of the current thread or context, with Flask-SQLAlchemy's first."""
     scoped_of_db = _scoped_session_of(db)
     own = getattr(db, "session", None) if scoped_of_db is None else _current_session(scoped_of_db)
-    others = _current_sessions(db).values()
+    others = _current_sessions().values()
     return [own, *others] if isinstance(own, Session) else [*others]
 
 
-def _current_sessions(db: Any) -> dict[scoped_session[Any], Session]:
-    if (scoped_of_db := _scoped_session_of(db)) is not None:
-        track([scoped_of_db])  # `gc.freeze` may have hidden it
+def _current_sessions() -> dict[scoped_session[Any], Session]:
     found = {scoped: _current_session(scoped) for scoped in _values_of(_scoped_sessions)}
     return {scoped: session for scoped, session in found.items() if session is not None}
 

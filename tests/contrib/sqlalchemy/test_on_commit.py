@@ -760,6 +760,7 @@ import gc
 from sqlalchemy.orm import scoped_session, sessionmaker
 
 session = scoped_session(sessionmaker())
+gc.freeze()
 
 from flask import Flask
 from buquet.contrib.flask import Buquet
@@ -770,12 +771,11 @@ app.teardown_appcontext(lambda _: session.remove())
 buquet = Buquet(app)
 job = buquet.task("job")(lambda: None)
 buquet.on_cancelled(lambda _: print("hook"))
-gc.freeze()
 
 with app.test_request_context():
     views = session()
     buquet.queue.cancel(job.submit().id)
-    print(session() is views)
+    print(session() is views, gc.get_freeze_count() > 10_000)
 """
 
 
@@ -783,7 +783,7 @@ with app.test_request_context():
 def test_a_view_keeps_a_session_that_is_older_than_the_extension_and_frozen():
     printed = subprocess.check_output([sys.executable, "-c", APP_WITH_EARLY_SESSION], text=True)
 
-    assert printed.split() == ["hook", "True"]
+    assert printed.split() == ["hook", "True", "True"]
 
 
 def test_a_startup_hook_keeps_the_session_of_the_program_that_runs_the_worker(sqlite, site):
