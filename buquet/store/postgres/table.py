@@ -66,11 +66,14 @@ _CREATE_IN_DEFAULT_SCHEMA = f"""DO $$ DECLARE stranger name; BEGIN
 END $$"""  # noqa: S608
 """Without the lock, two roles with different privileges could each create the table in a schema."""
 
-EXPOSED_TO = f"""SELECT role::text FROM ({_STRANGERS}) AS strangers, pg_class
-    WHERE pg_class.oid = $table${{table}}$table$::regclass AND NOT relrowsecurity
+EXPOSURES = f"""SELECT pg_class.oid::regclass::text, role::text
+    FROM ({_STRANGERS}) AS strangers, pg_class, CAST($table${{table}}$table$ AS regclass) AS queue
+    WHERE (pg_class.oid = queue AND NOT relrowsecurity OR pg_class.oid IN (
+        SELECT ev_class FROM pg_rewrite JOIN pg_depend ON objid = pg_rewrite.oid
+        WHERE classid = 'pg_rewrite'::regclass AND refobjid = queue))
     AND has_schema_privilege(role, relnamespace, 'USAGE')
-    AND has_any_column_privilege(role, pg_class.oid, 'SELECT') ORDER BY role"""  # noqa: S608
-"""Lists the strangers that can read a table."""
+    AND has_any_column_privilege(role, pg_class.oid, 'SELECT') ORDER BY 1, 2"""  # noqa: S608
+"""Lists the table and its views, each with every stranger that can read it."""
 
 Run = Callable[[str, Sequence[str]], Sequence[Row]]
 """Runs a query with its values."""

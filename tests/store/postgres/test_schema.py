@@ -58,8 +58,10 @@ def test_default_grants_do_not_expose_a_new_queue(request, postgres, url, creato
 
 
 @pytest.mark.parametrize("reader", ["anon", "PUBLIC"])
-def test_an_existing_table_stays_and_doctor_says_how_to_hide_it(postgres, url, reader):
-    postgres.run(url, f"{CREATE_TABLE.format(table='buquet')}; GRANT SELECT ON buquet TO {reader}")
+@pytest.mark.parametrize("names", ["buquet", "tasks", "buquet, tasks"])
+def test_an_existing_table_stays_and_doctor_says_how_to_hide_it(postgres, url, reader, names):
+    postgres.run(url, CREATE_TABLE.format(table="buquet"))
+    postgres.run(url, f"CREATE VIEW tasks AS TABLE buquet; GRANT SELECT ON {names} TO {reader}")
     submit(url, 1)
 
     finding = privacy(url)
