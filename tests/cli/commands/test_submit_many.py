@@ -93,7 +93,14 @@ def test_a_key_with_another_input_is_refused_and_the_stored_task_is_named(
     assert "The key 'k' belongs to task" in result.stderr
 
 
-@pytest.mark.parametrize(("last", "cause"), [(b"{}", "line 2,001"), (b'"Zo\xeb"', "UTF-8")])
+@pytest.mark.parametrize(
+    ("last", "cause"),
+    [
+        (b"{}", "line 2,001"),
+        (b'"Zo\xeb"', "UTF-8"),
+        (b'{"type": "a", "depends_on": "ec81907d-1017-83b2-9b1f-1c95525d0000"}', "line 2,001"),
+    ],
+)
 def test_a_bad_line_late_in_a_pipe_submits_nothing(environment, queue, monkeypatch, last, cause):
     reader, writer = os.pipe()
     shown, told = io.StringIO(), io.StringIO()
