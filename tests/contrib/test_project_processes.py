@@ -225,7 +225,7 @@ def test_settings_that_read_the_environment_name_one_store_everywhere(manage, co
 
 
 DJANGO_WITHOUT_LOCATION = DJANGO | {
-    "settings.py": DJANGO["settings.py"].replace('path=BASE_DIR / "own.db", ', "")
+    "settings.py": DJANGO["settings.py"].replace('path=BASE_DIR / "own.db", ', "") + "DEBUG = True"
 }
 
 

@@ -19,6 +19,7 @@ SETTINGS = """
 from pathlib import Path
 
 BASE_DIR = Path(__file__).parent
+DEBUG = True
 INSTALLED_APPS = ["buquet.contrib.django"]
 BACKEND = "buquet.contrib.django.backend.BuquetBackend"
 TASKS = {

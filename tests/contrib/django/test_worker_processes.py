@@ -16,6 +16,7 @@ pytestmark = pytest.mark.long
 SETTINGS = """
 from pathlib import Path
 BASE_DIR = Path(__file__).parent
+DEBUG = True
 INSTALLED_APPS = ["buquet.contrib.django", "shop"]
 """
 
