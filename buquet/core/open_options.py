@@ -13,10 +13,14 @@ NAMES_BY_BIT = {
     2: ("retry_policy",),
     4: ("ttl", "ttl_seconds", "expires_at"),
     8: ("forget_input",),
+    16: ("order_key",),
 }
 """The bits of `Task.open_options`, each with the options that decide it."""
 
 DEADLINE_BIT = 4
+ORDER_KEY_BIT = 16
+"""No worker can fill this in, since a task takes its place in the order when it is submitted."""
+
 
 _BIT_BY_NAME = {name: bit for bit, names in NAMES_BY_BIT.items() for name in names}
 ALL_BITS = sum(NAMES_BY_BIT)
@@ -33,7 +37,8 @@ def left_open(chosen: Iterable[str]) -> int:
 
 def to_apply(task: Task, declared: Mapping[str, Any]) -> dict[str, Any]:
     """Return those of a function's options that its task has left open."""
-    open_names = (NAMES_BY_BIT[bit] for bit in NAMES_BY_BIT if task.open_options & bit)
+    bits = task.open_options & ~ORDER_KEY_BIT
+    open_names = (names for bit, names in NAMES_BY_BIT.items() if bits & bit)
     found = {name: declared.get(name) for names in open_names for name in names}
     return {name: value for name, value in found.items() if value is not None}
 

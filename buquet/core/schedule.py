@@ -121,6 +121,8 @@ class Schedule:
     """How many times a handler may reschedule each task, or None for no limit."""
     headers: Mapping[str, str] = field(factory=dict, repr=False)
     """The headers of each task."""
+    open_options: int = field(default=0, repr=False)
+    """The `Task.open_options` of each task."""
 
     is_enabled: bool = True
     """Whether the schedule is enabled."""

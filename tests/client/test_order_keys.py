@@ -243,7 +243,7 @@ def test_a_task_without_its_functions_key_runs_with_one_warning(world, queue, ca
     worker.drain()
     assert not caplog.text
 
-    queue.submit_many([("deposit", {"account": 1})] * 2)  # this queue doesn't know the function
+    queue.submit_many([("deposit", {"account": 1})] * 2, order_key=None)
     worker.drain()
 
     assert len(world.runs) == 3

@@ -4,7 +4,7 @@ from datetime import timedelta
 
 import pytest
 
-from buquet import Queue, RetryPolicy, Worker
+from buquet import Queue, Registry, RetryPolicy, Worker
 from buquet.store import MemoryStore
 from buquet.testing import FakeClock
 from tests.support.helpers import raising, work
@@ -104,3 +104,41 @@ def test_a_repeated_task_gets_a_fresh_deadline(producer, run, clock, repeat):
 
     assert (task.status, task.max_retries) == ("completed", 0)
     assert task.expires_at == clock.now() + MINUTE
+
+
+@pytest.mark.parametrize("is_triggered", [False, True])
+def test_the_runs_of_a_schedule_that_is_saved_by_name_get_the_options(
+    producer, run, clock, is_triggered
+):
+    producer.schedules.save(
+        "daily", "charge", every=86400, starts_at=clock.now() + MINUTE, max_retries=5
+    )
+    if is_triggered:
+        producer.schedules.disable("daily")
+        producer.schedules.trigger("daily")
+    producer.schedules.plan()
+    clock.advance(seconds=1 if is_triggered else 61)
+
+    task = run(*producer.list("pending"))
+
+    assert (task.status, task.max_retries) == ("completed", 5)
+    assert task.expires_at == task.available_at + MINUTE
+
+
+@pytest.mark.parametrize(
+    ("options", "status"),
+    [({}, "failed"), ({"order_key": "account=7"}, "completed"), ({"order_key": None}, "completed")],
+)
+def test_a_task_without_the_order_key_of_its_function_fails(producer, options, status):
+    tasks = Registry()
+    tasks.task("deposit", order_per="account", max_retries=9)(lambda account: None)
+    worker = Worker(Queue(producer.store), tasks)
+    task = producer.submit("deposit", {"account": 7}, **options)
+
+    worker.drain()
+    assert producer.get(task.id).status == status
+
+    if status == "failed":
+        copy = worker.queue.resubmit(task.id)
+        worker.drain()
+        assert (producer.get(copy.id).status, copy.order_key) == ("completed", "account=7")

@@ -226,7 +226,7 @@ def _sync_and_report(
 
 def _as_json(schedule: Schedule, now: datetime) -> dict[str, Any]:
     following = schedule.next_run(now)
-    stored = fields_as_json(schedule, "withdrawn", "input_defaults")
+    stored = fields_as_json(schedule, "withdrawn", "input_defaults", "open_options")
     return stored | {"next_run": rfc3339(following) if following else None}
 
 
