@@ -12,6 +12,9 @@ from tests.released.record_surface import parameters
 from tests.released.snapshots import load
 
 ALLOWED = {
+    r"buquet schedule add --timezone: default was 'UTC', is None": (
+        "The default is still UTC, except in a Django project, where it is TIME_ZONE."
+    ),
     r"buquet\.CancelledError: bases lack (HandlerSignal|Exception)": (
         "`except Exception` swallowed a cancellation. The changelog has the upgrade step."
     ),
