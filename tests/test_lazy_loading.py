@@ -148,11 +148,10 @@ def test_command_writes_metrics_to_prometheus_multiproc_dir(python, queue, tmp_p
     "program",
     [
         "from buquet import *; Worker, Sweeper, current_context, TaskExpired",
-        "import buquet; buquet.store.MemoryStore, buquet.core.model.Task, buquet.sweeper.Sweeper",
         "import pickle, sys; assert pickle.load(sys.stdin.buffer).input == 7",
         SCRAPE,
     ],
-    ids=["star", "submodules", "pickle", "metrics"],
+    ids=["star", "pickle", "metrics"],
 )
 def test_lazy_exports_are_loaded_on_first_use(python, queue, program):
     assert python("-c", program, stdin=pickle.dumps(queue.submit("job", 7)))

@@ -207,9 +207,8 @@ class ExecutionOptions:
 
     priority: Annotated[int, number(-100, 100, "From -100 to 100; higher runs first.")] = 0
     max_retries: Annotated[
-        int | None,
-        number(0, 1_000_000, "How many times to retry. Default: the function's, or else 3."),
-    ] = None
+        int, number(0, 1_000_000, "How many times to retry. A function may have its own default.")
+    ] = 3
     timeout_seconds: Annotated[
         float | None,
         option(
