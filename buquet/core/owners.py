@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any
 
 from attrs import evolve, field, frozen
@@ -26,6 +26,9 @@ class Owner:
     dropped: Mapping[str, str] = field(factory=dict)
     """The schedules that this owner no longer declares: a digest of each (see `fingerprint`), by
     name."""
+    modules: Mapping[str, str] = field(factory=dict)
+    """The module whose import declared each of those schedules, by name. An empty string means that
+    every worker of the app declares the schedule."""
     extra: Mapping[str, Any] = field(factory=dict, repr=False)
 
     def is_later_deploy_of(self, old: Owner, served: Collection[str]) -> bool:
@@ -46,6 +49,17 @@ class Owner:
     def has_dropped(self, schedule: Schedule) -> bool:
         """Return whether this owner stopped declaring the schedule, and nobody changed it since."""
         return self.dropped.get(schedule.name) == fingerprint(schedule)
+
+    def has_removed(self, schedule: Schedule, is_left_out: Callable[[str], bool]) -> bool:
+        """Return whether a dropped schedule is gone from the code, and not just from this process.
+
+        `is_left_out` says whether a module still exists, but wasn't imported.
+        """
+        if not (schedule.is_declared and self.has_dropped(schedule)):
+            return False
+        if schedule.name in self.modules:
+            return not is_left_out(self.modules[schedule.name])
+        return schedule.task_type in self.task_types
 
 
 @frozen
@@ -75,7 +89,8 @@ class Owners:
             lacks_owner = schedule.is_declared and schedule.name not in owned
             if was_mine or (lacks_owner and schedule.task_type in new.task_types):
                 dropped[schedule.name] = mark
-        new = evolve(new, dropped=dropped, extra=mine[0].extra if mine else {})
+        modules = _modules_of(dropped, new, mine) | dict(new.modules)
+        new = evolve(new, dropped=dropped, modules=modules, extra=mine[0].extra if mine else {})
         rest = (_without_schedules(each, new.declared) for each in self.owners if each not in mine)
         kept = [each for each in (*rest, new) if each.declared or each.dropped]
         kept.sort(key=lambda each: (each.name, each.folder, each.task_types))
@@ -96,7 +111,18 @@ def _fingerprints_by_name(owners: Iterable[Owner]) -> dict[str, str]:
     return found
 
 
+def _modules_of(names: Collection[str], new: Owner, earlier: Iterable[Owner]) -> dict[str, str]:
+    """Return the modules that declared these schedules in earlier deploys of the app `new`."""
+    found: dict[str, str] = {}
+    for owner in earlier:
+        # Without a shared type, it may be another app in `/app`, whose workers aren't running.
+        if not set(owner.task_types).isdisjoint(new.task_types):
+            found.update(owner.modules)
+    return {name: module for name, module in found.items() if name in names}
+
+
 def _without_schedules(owner: Owner, names: Collection[str]) -> Owner:
     declared = {name: mark for name, mark in owner.declared.items() if name not in names}
     dropped = {name: mark for name, mark in owner.dropped.items() if name not in names}
-    return evolve(owner, declared=declared, dropped=dropped)
+    modules = {name: module for name, module in owner.modules.items() if name not in names}
+    return evolve(owner, declared=declared, dropped=dropped, modules=modules)

@@ -21,6 +21,7 @@ from cronsim import CronSim
 from buquet.core import keys
 from buquet.core.calls import django_function_of
 from buquet.core.cron import parse_cron, zone
+from buquet.core.removals import Removal
 from buquet.core.retry import RetryPolicy
 from buquet.core.times import format_duration, plain_datetime, rfc3339
 from buquet.errors import InvalidOptions
@@ -66,6 +67,13 @@ def _parse_catch_up(value: Any) -> CatchUp:
 def is_schedule_name(value: object) -> TypeGuard[str]:
     """Return whether a value is valid as the name of a schedule."""
     return isinstance(value, str) and _SCHEDULE_NAME.fullmatch(value) is not None
+
+
+def why_no_next_run(schedule: Schedule) -> str:
+    """Return the word that lists show for a schedule without a next run."""
+    if schedule.is_removed:
+        return "removed"
+    return "over" if schedule.is_enabled else "disabled"
 
 
 def _check_name(_: object, __: Attribute[str], value: Any) -> None:
@@ -128,6 +136,8 @@ class Schedule:
     """Whether the schedule is enabled."""
     is_declared: bool = False
     """Whether the schedule is declared in code, so that a starting worker updates it."""
+    removal: Removal | None = field(default=None, repr=False)
+    """Set once a worker has started without the schedule in its code. See `is_removed`."""
     changed_at: datetime
     """When the schedule last changed. Runs that the old definition had created for later times are
     cancelled."""
@@ -172,6 +182,16 @@ class Schedule:
     def _zone(self) -> tzinfo:
         return zone(self.timezone)
 
+    @property
+    def is_removed(self) -> bool:
+        """Whether the schedule has stopped because you removed it from your code."""
+        return bool(self.removal and self.removal.stopped_at)
+
+    @property
+    def is_active(self) -> bool:
+        """Whether the schedule is neither disabled nor removed."""
+        return self.is_enabled and not self.is_removed
+
     def batch_id(self, due: datetime) -> str:
         """Return the batch id of the run that is due at `due`. It is the same in every process."""
         return keys.derived_batch_id("schedule", self.name, rfc3339(self.changed_at), rfc3339(due))
@@ -179,9 +199,11 @@ class Schedule:
     def is_like(self, other: Schedule) -> bool:
         """Return whether two schedules have the same definition.
 
-        Their bookkeeping is ignored: `changed_at`, `planned_until` and `withdrawn`.
+        Their bookkeeping is ignored: `changed_at`, `planned_until`, `withdrawn` and `removal`.
         """
-        progress = ("changed_at", "planned_until", "withdrawn")
+        if self.is_removed != other.is_removed:
+            return False
+        progress = ("changed_at", "planned_until", "withdrawn", "removal")
         return self == evolve(other, **{name: getattr(self, name) for name in progress})
 
     @property
@@ -202,8 +224,8 @@ class Schedule:
         return django_function_of(self.task_type, self.input) or self.task_type
 
     def next_run(self, now: datetime) -> datetime | None:
-        """Return the time of the next run, or None if the schedule is disabled or has ended."""
-        return next(self.after(now), None) if self.is_enabled else None
+        """Return the time of the next run, or None if it is disabled, removed or has ended."""
+        return next(self.after(now), None) if self.is_active else None
 
     def after(self, moment: datetime) -> Iterator[datetime]:
         """Iterate over the due times after `moment`, in order and possibly without end."""
@@ -251,7 +273,7 @@ class Schedule:
 
     def to_plan(self, now: datetime, until: datetime) -> list[datetime]:
         """Return the due times that need a task: missed runs, and future runs up to `until`."""
-        if not self.is_enabled:
+        if not self.is_active:
             return []
         missed = takewhile(lambda due: due > self.planned_until, self.back_from(now))
         coming = takewhile(lambda due: due <= until, self.after(max(now, self.planned_until)))
@@ -267,7 +289,7 @@ class Schedule:
     def inherited(self, old: Schedule, now: datetime) -> list[datetime]:
         """Return the due times that `old` missed, and that this replacement of it makes up for."""
         most = _CATCH_UP_RUNS[self.catch_up]
-        if not (self.is_enabled and most):
+        if not (self.is_active and most):
             return []
         missed = evolve(old, catch_up=CatchUp.ALL).to_plan(now, now)
         return [due for due in missed if next(self.back_from(due), None) == due][-most:]

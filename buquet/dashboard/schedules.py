@@ -5,6 +5,7 @@ from __future__ import annotations
 from datetime import datetime
 
 from buquet.core.model import Task
+from buquet.core.schedule import Schedule, why_no_next_run
 from buquet.core.timing import last_activity_at
 from buquet.dashboard.markup import Markup
 from buquet.dashboard.page import Page, Parameters, Redirect, first_value
@@ -21,10 +22,10 @@ def schedules(view: View) -> Page:
         (
             with_wrap_points(schedule.name),
             schedule.zoned_rhythm,
-            ago(schedule.next_run(now), now) or ("over" if schedule.is_enabled else "disabled"),
+            ago(schedule.next_run(now), now) or why_no_next_run(schedule),
             _last_run_link(view, last_runs[schedule.name], now),
             view.link_to_list(with_wrap_points(schedule.task_name), type=schedule.task_name),
-            _schedule_form(view, schedule.name, is_enabled=schedule.is_enabled),
+            _schedule_form(view, schedule),
         )
         for schedule in found
     ]
@@ -39,15 +40,16 @@ def _last_run_link(view: View, run: Task | None, now: datetime) -> Markup | None
     return view.link_to_task(run.id, badge(run.status), " ", ago(last_activity_at(run), now))
 
 
-def _schedule_form(view: View, name: str, *, is_enabled: bool) -> Markup | None:
-    do = "disable" if is_enabled else "enable"
-    # Only a disabled schedule has this button, so that one stray click can't delete a schedule.
+def _schedule_form(view: View, schedule: Schedule) -> Markup | None:
+    name = schedule.name
+    do = "disable" if schedule.is_enabled else "enable"
+    # Only a stopped schedule has this button, so that one stray click can't delete a schedule.
     delete = button("Delete", name="do", value="delete", aria_label=f"Delete {name}")
     return view.form(
         hidden_field("name", name),
         button(do.capitalize(), name="do", value=do, aria_label=f"{do.capitalize()} {name}"),
         button("Run now", name="do", value="trigger", aria_label=f"Run {name} now"),
-        None if is_enabled else delete,
+        None if schedule.is_active else delete,
         to="schedules",
     )
 
@@ -63,7 +65,7 @@ def change_schedule(view: View, form: Parameters) -> Redirect:
     elif do == "disable":
         view.queue.schedules.disable(name)
     elif do == "delete":
-        if view.queue.schedules.get(name).is_enabled:
+        if view.queue.schedules.get(name).is_active:
             raise InvalidOptions(f"Schedule {name!r} has been enabled again. Disable it first.")
         view.queue.schedules.delete(name)
     else:

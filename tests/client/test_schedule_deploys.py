@@ -182,7 +182,7 @@ def test_sync_keeps_schedules_of_an_app_in_the_same_folder_while_its_worker_live
     world.worker()._new_run().heartbeat.beat()
     world.clock.advance(minutes=0 if is_worker_live else 10)
 
-    assert _record_owners(queue, [second_app], []) == dropped
+    assert [each.name for _, each in _record_owners(queue, [second_app], [])] == dropped
 
 
 def test_sync_reads_no_workers_if_every_stored_schedule_is_declared():

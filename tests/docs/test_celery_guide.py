@@ -9,7 +9,6 @@ import pytest
 from buquet import connect
 from buquet.contrib.celery.registry import TASK_OPTIONS
 from tests.docs.reading import ROOT, blocks
-from tests.docs.running import run_block
 
 PAGE = ROOT / "docs" / "celery.md"
 
@@ -51,7 +50,6 @@ def test_first_app_runs_and_is_swept_from_cron(folder):
         assert [task.name for task in queue.list("expired")] == ["jobs.add"]
         burst = worker_command.replace("buquet ", ".venv/bin/buquet ").strip() + " --burst"
         subprocess.run(["sh", "-ec", burst], cwd=folder, check=True)
-        run_block(PAGE, "schedule sync", folder)
 
         assert [task.output["result"] for task in queue.list("completed")] == [3]
 

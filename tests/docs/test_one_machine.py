@@ -46,9 +46,10 @@ def test_the_site_runs_tasks_mails_failures_and_is_restored(place, tmp_path):
         module.write_text(code)
         machine.run(start + fail)
         with connect(path=tmp_path / "data/queue.db") as queue:
-            assert not list(queue.schedules)
             await_true(lambda: sum(task.status.is_final for task in queue.list()) == 3, 60)
             assert len(queue.workers()) == 1
+            [removed] = queue.schedules
+            assert queue.workers()[0].removed_schedules == (removed.name,)
             machine.run(back_up + stop)
             assert not queue.workers()
             queue.submit("after_the_backup")

@@ -93,6 +93,7 @@ def _parser() -> argparse.ArgumentParser:
         ("groups", "plans on a store like PostgreSQL, whose groups and notifications go wrong"),
         ("ordered", "plans whose tasks have order keys"),
         ("options", "plans whose producers leave options to the functions"),
+        ("deploys", "plans in which deploys add and remove a schedule"),
     ):
         parser.add_argument(
             f"--{family}", action="store_const", dest="family", const=family, help=text

@@ -38,7 +38,7 @@ from buquet.core.records import ALL_TASK_TYPES
 from buquet.errors import HandlerOutdated, InvalidOptions, InvalidTransition, StoreError
 from buquet.store import Stored
 from buquet.testing import Crash
-from tests.simulation import declaring, forgetting, resuming
+from tests.simulation import declaring, deploys, forgetting, resuming
 from tests.simulation.dependency_rules import DependencyRules
 from tests.simulation.engine import START, Process, sleep_until
 from tests.simulation.limit_rules import LimitRules
@@ -114,6 +114,7 @@ class Part:
             "producer": self._act,
             "operator": self._act,
             "worker": self._work,
+            "burst": lambda: self.worker().run(burst=True),
             "sweeper": self._sweep,
         }[self.plan.kind]()
         self.has_ended = True
@@ -411,6 +412,7 @@ class Part:
         """Make the worker of the plan."""
         worker = Worker(
             self.queue,
+            *([deploys.registry_of(self.plan)] if self.plan.code else []),
             threads=self.plan.threads,
             lease=timedelta(seconds=self.plan.lease),
             grace=timedelta(seconds=self.plan.grace),

@@ -118,7 +118,7 @@ class Actor:
 
     name: str
     kind: str
-    """`producer`, `operator`, `worker` or `sweeper`."""
+    """`producer`, `operator`, `worker`, `burst` or `sweeper`."""
     begins: float = 0.0
     stops: float | None = None
     """When it is told to stop; None if never."""
@@ -141,6 +141,9 @@ class Actor:
     """Whether it knows the handlers when it submits, and so labels entries with their limit."""
     declares: bool = False
     """Whether its handlers have the options in `declaring.OPTIONS`."""
+    code: str = ""
+    """Whether its app `declares` a schedule, has `removed` it, `imports less`, `takes over` that of
+    another app, or declares it and is `silent` about that, as 0.13 is."""
     types: tuple[str, ...] = ("job", "mail")
     sweeps: bool = True
     grace: float = 5.0
@@ -217,6 +220,10 @@ class Plan:
     """Whether the journal's requests take time. Otherwise they shift no other event of a run."""
     tenants: int = 0
     """Among how many tenants the batches are divided; 0 without `fair`."""
+    removed_at: float | None = None
+    """When the last code that declares a schedule goes away; None if never."""
+    restored_at: float | None = None
+    """When that code comes back; None if never."""
 
     @property
     def workers(self) -> list[Actor]:

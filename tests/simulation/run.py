@@ -26,6 +26,7 @@ from buquet.sweeper import Sweeper
 from buquet.worker.execute.watchdog import TimedAttempt
 from tests.simulation import (
     declaring,
+    deploys,
     doorbell_plans,
     feature_plans,
     forgetting,
@@ -82,6 +83,7 @@ FAMILIES = {
     "groups": group_plans.make,
     "ordered": ordered_plans.make,
     "options": declaring.make,
+    "deploys": deploys.make,
 }
 
 THREADED = (
@@ -240,6 +242,7 @@ class _World:
             OutageRules(self.server, self.plan),
             resuming.ResumeRules(self.server, self.plan),
             recovery.RecoveryRules(self.server, self.plan),
+            deploys.RemovalRules(self.server, self.plan),
         ]
         if self.plan.store != "sqlite":
             self.server.rules.append(journaling.JournalRules(self.server))
@@ -287,6 +290,7 @@ class _World:
             return " ".join(everything) if actor().lies else taken(own)
 
         with (
+            deploys.varied(actor),
             mock.patch.object(index, "new_batch", in_its_format),
             mock.patch.object(transitions, "replace", as_its_version_does),
             mock.patch.object(WorkerRecords, "live", as_it_believes),

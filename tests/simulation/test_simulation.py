@@ -78,6 +78,17 @@ def test_workers_apply_the_options_that_producers_leave_open(seeds: range) -> No
     assert seen["options applied"] > 0
 
 
+@pytest.mark.parametrize("seeds", quarter_in_ci(range(56)), ids=str)
+def test_schedules_follow_deploys(seeds: range) -> None:
+    seen: Counter[str] = Counter()
+    for seed in seeds:
+        outcome = run_seed(seed, "deploys")
+        assert outcome.violation is None, f"python -m tests.simulation --deploys --first {seed}"
+        seen += outcome.counts
+
+    assert seen["stopped schedules"] > 0
+
+
 @pytest.mark.parametrize("seeds", quarter_in_ci(range(60)), ids=str)
 def test_no_entry_is_deleted_without_its_record(seeds: range) -> None:
     seen: Counter[str] = Counter()

@@ -485,7 +485,7 @@ class Witness(MemoryStore):
 
     def _see_change(self, old: Schedule, new: Schedule) -> None:
         """See that the missed runs that both versions have are stored before the change."""
-        is_alike = old.is_enabled and new.is_enabled and old.every_seconds == new.every_seconds
+        is_alike = old.is_active and new.is_active and old.every_seconds == new.every_seconds
         missed = [due for due in _runs(old, new.changed_at) if is_alike and due > old.planned_until]
         self._inherited[new.name] = set(map(old.batch_id, missed))
         for due in missed:
@@ -505,7 +505,7 @@ class Witness(MemoryStore):
             stored = self.get(listed.key)
             assert stored is not None
             schedule = decode_schedule(stored.body, listed.key)
-            if schedule.is_enabled and any(
+            if schedule.is_active and any(
                 due > schedule.planned_until for due in _runs(schedule, self.now())
             ):
                 raise Violation(f"schedule: {schedule.name} has runs that nobody has planned")

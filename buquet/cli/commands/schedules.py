@@ -21,7 +21,7 @@ from buquet.client.schedule_sync import OwnerAndSchedules, sync_schedules
 from buquet.core import texts
 from buquet.core.model import Task
 from buquet.core.owners import CONFIG_FILE_OWNER, Owner
-from buquet.core.schedule import CatchUp, Schedule
+from buquet.core.schedule import CatchUp, Schedule, why_no_next_run
 from buquet.core.times import fields_as_json, rfc3339
 from buquet.core.timing import last_activity_at
 from buquet.process import stdout
@@ -66,7 +66,7 @@ def show_schedule(session: Session, *, name: ScheduleName) -> None:
         now = queue.now()
         schedule = queue.schedules.get(name)
         last = queue.inspector.last_run(schedule, now)
-    runs = list(islice(schedule.after(now), NEXT_RUNS_SHOWN)) if schedule.is_enabled else []
+    runs = list(islice(schedule.after(now), NEXT_RUNS_SHOWN)) if schedule.is_active else []
     if session.as_json:
         following = {"next_runs": [rfc3339(each) for each in runs]}
         show.say_json(_as_json(schedule, now) | following | _last_run_as_json(last))
@@ -226,22 +226,15 @@ def _sync_and_report(
 
 def _as_json(schedule: Schedule, now: datetime) -> dict[str, Any]:
     following = schedule.next_run(now)
-    stored = fields_as_json(schedule, "withdrawn", "input_defaults", "open_options")
-    return stored | {"next_run": rfc3339(following) if following else None}
+    stored = fields_as_json(schedule, "withdrawn", "input_defaults", "open_options", "removal")
+    next_run = rfc3339(following) if following else None
+    return stored | {"is_removed": schedule.is_removed, "next_run": next_run}
 
 
 def _print_next_run(session: Session, schedule: Schedule, now: datetime) -> None:
     following = schedule.next_run(now)
-    state = (
-        f"runs next at {texts.when(following, now)}"
-        if following
-        else _reason_for_no_next_run(schedule)
-    )
+    state = f"runs next at {texts.when(following, now)}" if following else why_no_next_run(schedule)
     session.print_result(_as_json(schedule, now), f"{schedule.name}: {state}")
-
-
-def _reason_for_no_next_run(schedule: Schedule) -> str:
-    return "over" if schedule.is_enabled else "disabled"
 
 
 def _list_row(schedule: Schedule, now: datetime) -> tuple[str, ...]:
@@ -257,7 +250,7 @@ def _list_row(schedule: Schedule, now: datetime) -> tuple[str, ...]:
     return (
         schedule.name,
         texts.clean(rhythm),
-        next_run or _reason_for_no_next_run(schedule),
+        next_run or why_no_next_run(schedule),
         texts.clean(task),
     )
 

@@ -1,10 +1,13 @@
 """Schedules that their app no longer declares."""
 
+import json
 import sys
+from datetime import timedelta
 
 import pytest
 
 from buquet import Registry
+from buquet.core import removals
 
 
 @pytest.fixture
@@ -49,6 +52,19 @@ def test_an_orphan_is_named_and_only_it_is_pruned(deploy, command, queue, caplog
     assert "a: deleted" in deploy(after, "--prune").stderr
     assert names(queue) == f"{after}mop"
     assert "no longer declared" not in command("doctor").stdout
+
+
+def test_schedule_list_says_that_a_schedule_was_removed(deploy, command, queue, monkeypatch):
+    monkeypatch.setattr(removals, "GRACE", timedelta(0))
+    deploy("ab")
+    deploy("b")
+
+    for _ in range(2):
+        sys.modules["shop"].worker.run(burst=True)
+
+    assert "a\t@daily\tremoved\t" in command("schedule", "list").stdout
+    listed = json.loads(command("schedule", "list", "--json").stdout)
+    assert [each["is_removed"] for each in listed] == [True, False]
 
 
 def test_an_app_is_recognised_in_the_folder_of_its_next_release(deploy, queue):

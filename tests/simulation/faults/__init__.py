@@ -2,6 +2,7 @@
 
 from tests.simulation.faults import (
     declaring,
+    deploys,
     features,
     forgetting,
     groups,
@@ -28,6 +29,7 @@ MODULES = (
     groups,
     ordered,
     declaring,
+    deploys,
 )
 CATALOGS = [module.catalog for module in MODULES]
 FAULTS = {fault.name: fault for each in CATALOGS for fault in each.faults}

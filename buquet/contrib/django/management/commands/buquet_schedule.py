@@ -12,6 +12,7 @@ from buquet.contrib.django.loading import load_site
 from buquet.contrib.django.management.base import QueueCommand
 from buquet.contrib.django.site import get_queue
 from buquet.contrib.django.worker import make_worker
+from buquet.core.schedule import why_no_next_run
 from buquet.core.times import rfc3339
 
 SCHEDULE_ACTIONS = ("enable", "disable", "trigger", "delete")
@@ -67,7 +68,6 @@ class Command(QueueCommand):
             self.stderr.write(f"There are no schedules.{hint}")
         for schedule in schedules:
             due = schedule.next_run(now)
-            stopped = "over" if schedule.is_enabled else "disabled"
-            state = f"next at {rfc3339(due)}" if due else stopped
+            state = f"next at {rfc3339(due)}" if due else why_no_next_run(schedule)
             zone = f"\t{schedule.timezone}" if schedule.cron else ""
             self.stdout.write(f"{schedule.name}\t{schedule.task_type}\t{state}{zone}")

@@ -1,0 +1,84 @@
+"""Decides when to stop a schedule that an app has removed from its code.
+
+A worker that starts without a schedule proves little: it may be an old one that restarts during a
+deploy. So it only marks the schedule. Planners then stop the schedule once the live workers agree.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from datetime import datetime, timedelta
+from typing import Any
+
+from attrs import evolve, field, frozen
+
+from buquet.core.records import WorkerRecord
+from buquet.core.times import require_timezone
+from buquet.pickles import public
+
+GRACE = timedelta(seconds=90)
+"""How long a schedule runs on without a live worker that declares it. That worker may be
+restarting, or be a burst that cron starts every minute."""
+
+WATCHED_FOR = timedelta(hours=1)
+"""How long planners review a mark after it was last confirmed, since a worker may be starting or
+suspended. Without a limit, every sweep would read the workers' records for ever."""
+
+
+@public
+@frozen(kw_only=True)
+class Removal:
+    """The mark on a schedule that a worker has found removed from its app's code."""
+
+    owner: str
+    """The name of that app's registry."""
+    confirmed_at: datetime = field(validator=require_timezone)
+    """When a worker without the schedule was last seen, to within half an hour."""
+    undeclared_since: datetime | None = field(default=None, validator=require_timezone)
+    """Since when no live worker has declared the schedule, or None if one still does."""
+    stopped_at: datetime | None = field(default=None, validator=require_timezone)
+    """When the schedule stopped, or None if it still runs."""
+    extra: Mapping[str, Any] = field(factory=dict, repr=False)
+
+
+def needs_review(mark: Removal, now: datetime) -> bool:
+    """Return whether the live workers can still change a mark."""
+    return now - (mark.stopped_at or mark.confirmed_at) < WATCHED_FOR
+
+
+def confirmed(mark: Removal, now: datetime) -> Removal:
+    """Return a mark after a worker without the schedule has been seen."""
+    if mark.stopped_at or now - mark.confirmed_at < WATCHED_FOR / 2:
+        return mark
+    return evolve(mark, confirmed_at=now)
+
+
+def contested(mark: Removal) -> Removal:
+    """Return a mark for a schedule that a worker still declares.
+
+    The mark stays, since that worker may have the old code, and be stopped in a moment.
+    """
+    return evolve(mark, undeclared_since=None, stopped_at=None)
+
+
+def reviewed(
+    mark: Removal, name: str, task_type: str, workers: Collection[WorkerRecord], now: datetime
+) -> Removal:
+    """Return what becomes of a schedule's mark, given the workers' records."""
+    live = [worker for worker in workers if not worker.is_lapsed_at(now)]
+    is_confirmed = any(name in worker.removed_schedules for worker in live)
+    if any(may_declare(worker, name, task_type) for worker in live):
+        return contested(confirmed(mark, now)) if is_confirmed else contested(mark)
+    # If no worker confirms it, the current code may be that of workers that are scaled to zero.
+    if mark.stopped_at or not is_confirmed:
+        return mark
+    if mark.undeclared_since is None:
+        return evolve(mark, undeclared_since=now, confirmed_at=now)
+    return evolve(mark, stopped_at=now) if now - mark.undeclared_since >= GRACE else mark
+
+
+def may_declare(worker: WorkerRecord, name: str, task_type: str) -> bool:
+    """Return whether a worker declares a schedule, or knows its task and doesn't tell."""
+    if worker.declared_schedules is None:
+        return task_type in worker.queue_by_type or task_type in worker.task_types
+    return name in worker.declared_schedules

@@ -1,0 +1,63 @@
+"""Planted faults in how schedules follow the code."""
+
+from datetime import timedelta
+from types import SimpleNamespace
+
+from attrs import evolve
+
+from tests.simulation.faults.planting import Catalog, returns, with_altered
+
+catalog = Catalog("deploys")
+add, wrap = catalog.add, catalog.wrap
+
+PLANNER = "client.planner.Planner"
+REVIEWED = "core.removals.reviewed"
+DECLARED_AGAIN = "client.schedule_sync._declared_again"
+
+add("removal", "a removed schedule is not marked", "core.owners.Owner.has_removed", returns(False))
+add("removal", "live workers protect no schedule", "core.removals.may_declare", returns(False))
+add("removal", "a restart stops a schedule", "core.removals.GRACE", timedelta(0))
+add("removal", "a restarting old worker clears the mark", DECLARED_AGAIN, returns(None))
+add("removal", "a stopped schedule is never reviewed", "core.removals.WATCHED_FOR", timedelta(0))
+add(
+    "removal",
+    "a stop leaves the runs that are stored ahead",
+    f"{PLANNER}.replace",
+    with_altered("_as_unplanned_version", lambda new, *_: new),
+)
+
+
+@wrap("removal", "a worker that reports no schedules declares none", "core.removals.may_declare")
+def _(may_declare, worker, *rest):
+    return worker.declared_schedules is not None and may_declare(worker, *rest)
+
+
+@wrap("removal", "a module that isn't imported counts as gone", "core.owners.Owner.has_removed")
+def _(has_removed, owner, schedule, _is_left_out):
+    return has_removed(owner, schedule, returns(False))
+
+
+@wrap("removal", "a schedule stops without a live worker that lacks it", REVIEWED)
+def _(reviewed, removal, name, task_type, workers, now):
+    ghost = SimpleNamespace(
+        is_lapsed_at=returns(False), removed_schedules=[name], declared_schedules=()
+    )
+    return reviewed(removal, name, task_type, [*workers, ghost], now)
+
+
+@wrap("removal", "a burst leaves the mark as it is", DECLARED_AGAIN)
+def _(declared_again, owner_name, schedule, *, stays_live):
+    return declared_again(owner_name, schedule, stays_live=True)
+
+
+@wrap("removal", "another app's mark outlasts a takeover", DECLARED_AGAIN)
+def _(declared_again, _owner_name, schedule, **options):
+    return declared_again("app", schedule, **options)
+
+
+@wrap("removal", "a schedule that comes back makes up for its absence", f"{PLANNER}.replace")
+def _(replace, planner, saved, new, now):
+    if saved and saved.schedule.is_removed:
+        resumed = evolve(new, planned_until=saved.schedule.planned_until)
+        return planner._records.write(resumed, saved.etag)
+    return replace(planner, saved, new, now)
