@@ -1,4 +1,4 @@
-"""Plans in which deploys add and remove a declared schedule, and the rule `removal`."""
+"""Plans in which deploys add, remove and interrupt a schedule: rules `removal` and `downtime`."""
 
 import math
 from contextlib import contextmanager
@@ -6,7 +6,7 @@ from datetime import timedelta
 from random import Random
 from unittest import mock
 
-from attrs import define, evolve
+from attrs import define, evolve, field
 
 from buquet import Registry
 from buquet.client.schedules import Periodic
@@ -145,6 +145,24 @@ def _takeover(chance):
     return Plan(0, (_worker("declares", 0.0, 50.0), _worker("removed", 60.0), other))
 
 
+def _downtime(chance):
+    """All workers are stopped or suspended for longer than they have planned ahead."""
+    if chance.random() < 0.5:
+        pause = Fate("worker-0", chance.randint(3, 6), "pause_before", 500.0, "put workers")
+        return Plan(0, (_worker("declares", 0.0, sweeps=chance.random() < 0.5),), (pause,))
+    back = chance.uniform(500, 700)
+    after = [_worker("declares", back + chance.uniform(0, 1)) for _ in range(2)]
+    # One of the two dies while it skips the missed runs.
+    death = Fate("worker-1", chance.randint(1, 4), "die_after", among="put schedules")
+    return Plan(0, (_worker("declares", 0.0, chance.uniform(50, 150)), *after), (death,))
+
+
+def _backlog(chance):
+    """Runs pile up while only a sweeper runs, and then it stops too. They must not be skipped."""
+    sweeper = evolve(_sweeper(), dies=chance.uniform(300, 400))
+    return Plan(0, (_worker("declares", 0.0, 20.0), sweeper, _worker("declares", 800.0)))
+
+
 SCENES = (
     _rolling_removal,
     _removal_under_cron,
@@ -157,6 +175,8 @@ SCENES = (
     _cron_beside_an_old_worker,
     _takeover,
     _rolling_removal,
+    _downtime,
+    _backlog,
 )
 
 
@@ -197,6 +217,40 @@ class RemovalRules(Rules):
     @property
     def _restored_at(self):
         return math.inf if self.plan.restored_at is None else self.plan.restored_at
+
+
+@define
+class DowntimeRules(Rules):
+    """A stored run is skipped if, and only if, it fell due while nothing was running."""
+
+    server: Witness
+    _planned_at: list[float] = field(factory=list)
+
+    def see_write(self, key, body):
+        if key == keys.schedule_key(NAME):
+            self._planned_at.append(_seconds(self.server.now()))
+
+    def see_task(self, old, new):
+        if old is None or new.history[0].by != f"schedule {NAME}":
+            return
+        due, now = _seconds(new.scheduled_for), _seconds(self.server.now())
+        # Other planners may have come back a moment ago.
+        since = max((at for at in self._planned_at if at < now - 60), default=0)
+        revision = new.history[-1]
+        if "missed" in revision.details.get("reason", ""):
+            self.server.counts["skipped runs"] += 1
+            if due < since - 60:
+                raise Violation(f"downtime: the run at {due:.0f} s was skipped, but not missed")
+        elif revision.event == "claimed" and old.version == 1:
+            was_stored_ahead = _seconds(new.created_at) < due
+            has_run_out = since < ENDS - 240  # near its end, a schedule is planned for good
+            if (
+                was_stored_ahead
+                and has_run_out
+                and now - since > 300
+                and since + 10 < due < now - 120
+            ):
+                raise Violation(f"downtime: the missed run at {due:.0f} s has started")
 
 
 def _seconds(moment):

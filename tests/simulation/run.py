@@ -243,6 +243,7 @@ class _World:
             resuming.ResumeRules(self.server, self.plan),
             recovery.RecoveryRules(self.server, self.plan),
             deploys.RemovalRules(self.server, self.plan),
+            deploys.DowntimeRules(self.server),
         ]
         if self.plan.store != "sqlite":
             self.server.rules.append(journaling.JournalRules(self.server))

@@ -86,7 +86,7 @@ def test_schedules_follow_deploys(seeds: range) -> None:
         assert outcome.violation is None, f"python -m tests.simulation --deploys --first {seed}"
         seen += outcome.counts
 
-    assert seen["stopped schedules"] > 0
+    assert seen.keys() >= {"stopped schedules", "skipped runs"}
 
 
 @pytest.mark.parametrize("seeds", quarter_in_ci(range(60)), ids=str)

@@ -486,6 +486,7 @@ class Witness(MemoryStore):
     def _see_change(self, old: Schedule, new: Schedule) -> None:
         """See that the missed runs that both versions have are stored before the change."""
         is_alike = old.is_active and new.is_active and old.every_seconds == new.every_seconds
+        is_alike &= new.catch_up is CatchUp.ALL
         missed = [due for due in _runs(old, new.changed_at) if is_alike and due > old.planned_until]
         self._inherited[new.name] = set(map(old.batch_id, missed))
         for due in missed:

@@ -5,7 +5,8 @@ from types import SimpleNamespace
 
 from attrs import evolve
 
-from tests.simulation.faults.planting import Catalog, returns, with_altered
+from buquet.client.planner import PLAN_AHEAD
+from tests.simulation.faults.planting import Catalog, returns, skip, with_altered
 
 catalog = Catalog("deploys")
 add, wrap = catalog.add, catalog.wrap
@@ -61,3 +62,23 @@ def _(replace, planner, saved, new, now):
         resumed = evolve(new, planned_until=saved.schedule.planned_until)
         return planner._records.write(resumed, saved.etag)
     return replace(planner, saved, new, now)
+
+
+add("downtime", "stored runs are never missed", f"{PLANNER}._skip_missed_runs", skip)
+add(
+    "downtime",
+    "a suspended worker claims before it plans",
+    "worker.run.run.Run._plan_before_next_claim",
+    skip,
+)
+
+
+@wrap("downtime", "runs that waited before the downtime are skipped", "core.downtime.missed_runs")
+def _(missed_runs, schedule, *rest):
+    return missed_runs(schedule, *rest) and list(schedule.planned_last())
+
+
+@wrap("downtime", "a plan is recorded before runs are skipped", f"{PLANNER}._skip_missed_runs")
+def _(skip_missed_runs, planner, schedule, now):
+    planner._plan(planner._records.read(schedule.name), now, now + PLAN_AHEAD)
+    skip_missed_runs(planner, schedule, now)
