@@ -1,8 +1,10 @@
 """A copy brings all that the source has changed, and undoes nothing that the target has done."""
 
+import json
 import random
 from collections import Counter
 from datetime import timedelta
+from unittest import mock
 
 import pytest
 from attrs import evolve
@@ -21,6 +23,7 @@ from buquet import (
 from buquet.client.copy import passes
 from buquet.core import keys
 from buquet.store import MemoryStore, walk
+from buquet.store.names import url_of
 from buquet.store.sqlite import SqliteStore
 from buquet.testing import Crash, FakeClock, FaultyStore
 from tests.support.helpers import World
@@ -629,3 +632,106 @@ def test_copy_looks_for_forgotten_inputs_only_in_batches_that_forget(clock):
         return sum(call.op == "get" for call in store.calls)
 
     assert count_target_reads() < count_target_reads(forget_input="ended")
+
+
+def lose(side):
+    side.store.delete([listed.key for listed in walk(side.store, "")])
+
+
+def remove_field(side, key, name):
+    """Make a record look as 0.13 wrote it."""
+    fields = json.loads(side.store.get(key).body)
+    fields.pop(name, None)
+    side.store.put(key, json.dumps(fields).encode())
+
+
+@pytest.fixture(params=["new", "old backup", "old queue and backup"])
+def backed_up(request, source, target, copy):
+    """A queue with a pause and two schedules, and its backup. Either may be from 0.13."""
+    for name in ("manual", "declared"):
+        source.main.schedules.save(name, "ok", cron="@yearly")
+    source.main.schedules.disable("declared")
+    source.main.pause("email")
+    if "queue" in request.param:
+        remove_field(source, keys.CONTROL, "created_at")
+    copy()
+    if "backup" in request.param:
+        remove_field(target, keys.LAST_COPY, "source_created_at")
+
+
+@pytest.mark.usefixtures("backed_up")
+@pytest.mark.parametrize("is_in_use", [False, True])
+def test_recreated_source_changes_no_schedule_or_pause_of_the_backup(
+    source, target, copy, is_in_use
+):
+    before = list(target.main.schedules), target.main.paused()
+    lose(source)
+    task = source.main.submit("ok")
+    if is_in_use:
+        source.main.schedules.save("declared", "ok", cron="@yearly")
+        source.main.pause("email", duration=3600)
+
+    reports = [copy(dry_run=True), copy(), copy()]
+
+    assert (list(target.main.schedules), target.main.paused()) == before
+    assert target.main.get(task.id) == task
+    for report in reports:
+        assert report.deleted == []
+        assert report.conflicts == (["schedules/declared.json"] if is_in_use else [])
+
+
+@pytest.mark.usefixtures("backed_up")
+@pytest.mark.parametrize("is_restored", [False, True])
+def test_backup_follows_the_same_or_a_restored_queue(source, target, copy, is_restored):
+    if is_restored:
+        lose(source)
+        copy()
+        target.main.copy_to(source.main)
+    source.main.schedules.delete("manual")
+    source.main.schedules.enable("declared")
+    source.main.resume("email")
+
+    report = copy()
+
+    assert report.deleted == ["pause of email", "schedules/manual.json"]
+    assert target.main.schedules.get("declared").is_enabled
+
+
+@pytest.mark.usefixtures("backed_up")
+def test_interrupted_restore_deletes_nothing_from_the_backup(source, target, copy):
+    lose(source)
+
+    class Dying(FaultyStore):
+        def put(self, key, *rest, **conditions):
+            if key.startswith(keys.SCHEDULES):
+                raise Crash
+            return super().put(key, *rest, **conditions)
+
+    with pytest.raises(Crash):
+        target.main.copy_to(Queue(Dying(source.store)))
+
+    assert copy().deleted == []
+
+
+@pytest.mark.usefixtures("backed_up")
+def test_source_that_is_lost_during_a_copy_deletes_nothing(source, target, copy):
+    class Vanishing(FaultyStore):
+        def list(self, prefix, *rest, **options):
+            if prefix == keys.SCHEDULES:
+                lose(source)
+                source.main.pause("other")
+            return super().list(prefix, *rest, **options)
+
+    with mock.patch.object(passes, "name_source", return_value=url_of(source.store)):
+        first = Queue(Vanishing(source.store)).copy_to(target.main)
+
+    assert first.deleted == copy().deleted == []
+
+
+@pytest.mark.usefixtures("backed_up")
+def test_damaged_control_record_resumes_nothing_in_the_backup(source, target, copy):
+    source.store.put(keys.CONTROL, b"damaged")
+
+    copy()
+
+    assert target.main.paused().keys() == {"email"}

@@ -92,18 +92,24 @@ def test_a_week_of_backups_survives_the_loss_of_the_file(clock):
         new.submit("sync", "after the loss", unique="stock")
     exit_codes, warnings = follow("--older-than")
     assert exit_codes == {0, 1}
-    assert "pause of email, schedules/tick.json" in warnings
+    assert "Deleted" not in warnings
 
-    assert follow("mv queue.db*") == ({0}, "")
+    exit_codes, notice = follow("mv queue.db*")
+    assert exit_codes == {0}
+    assert notice.startswith("Paused: email.")
     with connect("sqlite:///queue.db", clock=clock) as queue:
         assert {task_id: queue.get(task_id) for task_id in lost} == lost
         assert len(list(queue.list("failed"))) == 7
         assert {task.task_type for task in queue.list("pending")} == {"invoice", "sync"}
-        queue.schedules.save("tick", "tick", every=timedelta(hours=5))
+        assert "tick" in queue.schedules
+        queue.resume("email")
         work_for_a_day(queue, runs)
         assert queue.get(invoice.id).status == "completed"
     assert set(runs.values()) == {1}
-    assert follow("--older-than") == ({0}, "")
+    assert follow("--older-than") == (
+        {0},
+        "buquet: warning: Deleted what the source no longer has: pause of email.\n",
+    )
 
 
 def test_a_read_only_snapshot_is_restored_and_stays_as_it_was(clock, caplog):

@@ -79,6 +79,7 @@ def run_copies(seed, family):
         if seed % 4 == 0:  # it is costly, and varies little
             _plan_on_both_sides(whole[0], chance)
         _lose_the_source(whole[0], plan)
+        _recreate_the_source(whole[0], chance)
     for snapshot, _ in states:
         _finish(snapshot, world.server)
     return sum(is_whole for _, is_whole in states), sum(not is_whole for _, is_whole in states)
@@ -158,6 +159,20 @@ def _lose_the_source(snapshot, plan):
     new.queue().copy_to(backup.queue())
     if deleted := unfinished - _unfinished_ids(backup):
         raise Violation(f"copy: a new queue has displaced {min(deleted)}")
+
+
+def _recreate_the_source(snapshot, chance):
+    """Back up a queue, lose it, and go on with the backups of a new queue at its URL."""
+    live = _snapshot(snapshot, snapshot.clock.now())
+    live.queue().schedules.save("yearly", "job", cron="@yearly")
+    live.queue().pause("report")
+    backup = _backup_of(live)
+    live.store.delete([each.key for each in walk(live.store, "")])
+    live.clock.advance(minutes=1)
+    if chance.random() < 0.5:
+        live.queue().pause("other")
+    if deleted := live.queue().copy_to(backup.queue()).deleted:
+        raise Violation(f"copy: a new queue has deleted {min(deleted)}")
 
 
 def _check_order(snapshot, source):

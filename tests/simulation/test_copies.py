@@ -78,6 +78,10 @@ def any_later_task_displaces(patch):
     patch.setattr(copies, "_may_have_displaced", has_later_task)
 
 
+def url_tells_the_queue(patch):
+    patch.setattr(records, "is_same_queue", lambda *_: True)
+
+
 @pytest.mark.parametrize(
     ("plant", "family", "message"),
     [
@@ -88,6 +92,7 @@ def any_later_task_displaces(patch):
         (planned_runs_conflict, "seed", "would repeat"),
         (past_runs_stay, "seed", "would repeat"),
         (any_later_task_displaces, "seed", "has displaced"),
+        (url_tells_the_queue, "seed", "has deleted"),
         (dependents_first, "features", "lacks a dependency"),
         (dependents_first, "ordered", "lacks the earlier task"),
     ],
