@@ -80,5 +80,10 @@ def reviewed(
 def may_declare(worker: WorkerRecord, name: str, task_type: str) -> bool:
     """Return whether a worker declares a schedule, or knows its task and doesn't tell."""
     if worker.declared_schedules is None:
-        return task_type in worker.queue_by_type or task_type in worker.task_types
+        return knows_task(worker, task_type)
     return name in worker.declared_schedules
+
+
+def knows_task(worker: WorkerRecord, task_type: str) -> bool:
+    """Return whether a worker's code has a task type, even if it leaves that type to others."""
+    return task_type in worker.queue_by_type or task_type in worker.task_types

@@ -36,7 +36,9 @@ def deploy(world, tmp_path, monkeypatch):
             exec(source, vars(module))
         worker = Worker(world.queue(seed=next(seeds)), tasks, check=False)
         worker._schedules.save(stays_live=not burst)
-        return worker._new_run(burst=burst)
+        run = worker._new_run(burst=burst)
+        run._stop_sweeps.set()  # or a late heartbeat would plan in another thread
+        return run
 
     seeds = iter(range(10, 100))
     return deploy
@@ -65,6 +67,15 @@ def test_removed_schedule_stops_and_cancels_its_stored_runs(world, queue, deploy
     assert (schedule.is_removed, schedule.next_run(queue.now())) == (True, None)
     assert not future_runs(queue)
     assert "no longer declared" not in f"{caplog.text} {list(examine_queue(queue))}"
+
+
+@pytest.mark.parametrize(("source", "left"), [(PLAIN, 3), ("", 0)])
+def test_due_runs_are_cancelled_only_if_their_function_is_gone(world, queue, deploy, source, left):
+    deploy(PERIODIC)
+
+    live_for(3, world, deploy(source))
+
+    assert len(list(queue.list("pending"))) == left
 
 
 def test_schedule_runs_until_the_last_worker_that_declares_it_is_gone(world, queue, deploy):

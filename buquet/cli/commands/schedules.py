@@ -72,7 +72,8 @@ def show_schedule(session: Session, *, name: ScheduleName) -> None:
         show.say_json(_as_json(schedule, now) | following | _last_run_as_json(last))
         return
     for key, value in _as_json(schedule, now).items():
-        if value not in (None, {}) and key != "next_run":
+        is_unremarkable = key == "next_run" or (key == "is_removed" and not value)
+        if value not in (None, {}) and not is_unremarkable:
             shown = texts.payload(value) if key == "input" else format_value(value, now)
             show.say(Text.assemble((f"{key}: ", "bold"), texts.clean(shown)))
     if last is not None:
