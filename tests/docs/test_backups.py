@@ -91,12 +91,10 @@ def test_a_week_of_backups_survives_the_loss_of_the_file(clock):
     with connect("sqlite:///queue.db", clock=clock) as new:
         new.submit("sync", "after the loss", unique="stock")
     exit_codes, warnings = follow("--older-than")
-    assert exit_codes == {0, 1}
-    assert "Deleted" not in warnings
+    assert (exit_codes, "Deleted" in warnings) == ({0, 1}, False)
 
     exit_codes, notice = follow("mv queue.db*")
-    assert exit_codes == {0}
-    assert notice.startswith("Paused: email.")
+    assert (exit_codes, notice.partition(".")[0]) == ({0}, "Paused: email")
     with connect("sqlite:///queue.db", clock=clock) as queue:
         assert {task_id: queue.get(task_id) for task_id in lost} == lost
         assert len(list(queue.list("failed"))) == 7
