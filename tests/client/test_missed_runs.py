@@ -122,3 +122,21 @@ def test_skipped_runs_are_read_only_once(world, queue):
     world.queue(store).schedules.plan()
 
     assert not [call for call in store.calls if call.key.startswith(keys.BATCHES)]
+
+
+def test_runs_that_a_killed_planner_stored_but_did_not_record_are_skipped_too(world, queue):
+    save(queue, every=60)
+    world.clock.advance(minutes=2)
+
+    class Dying(FaultyStore):
+        def put(self, key, *rest, **conditions):
+            if key.startswith(keys.SCHEDULES):
+                raise Crash
+            return super().put(key, *rest, **conditions)
+
+    with pytest.raises(Crash):
+        world.queue(Dying(world.store), seed=2).schedules.plan()
+    world.clock.advance(minutes=8)
+    queue.schedules.plan()
+
+    assert due_seconds(queue) == [60, 120, 600]
