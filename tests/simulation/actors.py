@@ -41,6 +41,7 @@ from buquet.testing import Crash
 from tests.simulation import declaring, deploys, forgetting, resuming
 from tests.simulation.dependency_rules import DependencyRules
 from tests.simulation.engine import START, Process, sleep_until
+from tests.simulation.forwarding import Outbox
 from tests.simulation.limit_rules import LimitRules
 from tests.simulation.network import SimStore
 from tests.simulation.pause_rules import PauseRules
@@ -72,6 +73,7 @@ class Part:
     dependencies: DependencyRules
     progress: ProgressRules
     pauses: PauseRules
+    outbox: Outbox
     queue: Queue = field(init=False)
     has_ended: bool = False
     is_at_work: bool = False
@@ -128,6 +130,10 @@ class Part:
                 self._submit_ordered(act, number)
             elif act.what in ("submit", "submit_many"):
                 (self._submit if act.what == "submit" else self._submit_many)(act, number)
+            elif act.what == "commit":
+                self._commit(act, number)
+            elif act.what == "forward":
+                self.forward()
             elif act.what in ("save", "enable", "disable", "plan"):
                 self._schedule(act)
             elif act.what in ("pause", "resume"):
@@ -158,17 +164,29 @@ class Part:
         needs = [known[each % len(known)] for each in act.needs]
         return _options(act) | {"depends_on": needs, "on_dependency_failure": act.policy}
 
-    def _submit(self, act: Act, number: int) -> None:
-        inputs = self._inputs(act, number)
+    def _group(self, act: Act, inputs: list[dict[str, Any]]) -> list[Any]:
         options = self._options(act)
-        if act.key:
-            inputs = inputs[:1]
-        item = self.queue.intake.item
         # The first labels the batch. Labels are only hints, so they may be wrong for the rest.
-        group = [
-            item(act.task_type, each, options | _own_ttl(act, n), number=n)
+        return [
+            self.queue.intake.item(act.task_type, each, options | _own_ttl(act, n), number=n)
             for n, each in enumerate(inputs)
         ]
+
+    def _commit(self, act: Act, number: int) -> None:
+        group = self._group(act, self._inputs(act, number))
+        self._note_tasks(self.outbox.commit(self.queue, group, act.duration))
+
+    def forward(self) -> None:
+        """Store the tasks that are still in the outbox."""
+        for task in self.outbox.forward(self.queue):
+            self.server.counts["forwarded"] += 1
+            self._note_tasks([task])
+
+    def _submit(self, act: Act, number: int) -> None:
+        inputs = self._inputs(act, number)
+        if act.key:
+            inputs = inputs[:1]
+        group = self._group(act, inputs)
         try:
             with (
                 self.queue.hooks.running_pending_on_exit(),

@@ -76,7 +76,8 @@ class Act:
     what: str
     """`submit`, `submit_many`, `cancel`, `cancel_many`, `replay`, `resubmit`, `mark_expired`,
     `archive`, `list`, `sweep`, `pause`, `resume` or `prune`; or `save`, `enable` or `disable` a
-    schedule, or `plan` all; `run_now`; or `revive`, a replay with dependents."""
+    schedule, or `plan` all; `run_now`; `revive`, a replay with dependents; or `commit` tasks to
+    the outbox, or `forward` its rows."""
     scripts: tuple[tuple[tuple[str, float], ...], ...] = ()
     """For each task to be submitted: how its attempts end, and after how many seconds."""
     ttl: float | None = None
@@ -104,7 +105,7 @@ class Act:
     by_name: bool = False
     """Whether they leave their retries to their function."""
     duration: float | None = None
-    """Of a pause."""
+    """Of a pause, or of the transaction before a `commit`."""
     order: str = ""
     """The order keys, a letter each, which the tasks take in turn. With these, `key` is the first
     task's idempotency key."""

@@ -30,6 +30,7 @@ from tests.simulation import (
     doorbell_plans,
     feature_plans,
     forgetting,
+    forwarding,
     group_plans,
     journaling,
     ordered_plans,
@@ -84,6 +85,7 @@ FAMILIES = {
     "ordered": ordered_plans.make,
     "options": declaring.make,
     "deploys": deploys.make,
+    "outbox": forwarding.make,
 }
 
 THREADED = (
@@ -222,6 +224,7 @@ class _World:
     dependencies: DependencyRules = field(init=False)
     progress: ProgressRules = field(init=False)
     pauses: PauseRules = field(init=False)
+    outbox: forwarding.Outbox = field(init=False)
     channel: Channel = field(init=False)
     parts: list[Part] = field(factory=list)
     machines: dict[str, dict] = field(factory=dict)
@@ -234,8 +237,10 @@ class _World:
         self.limits = LimitRules(self.server, self.plan)
         self.dependencies = DependencyRules(self.server, self.plan)
         self.pauses = PauseRules(self.server)
+        self.outbox = forwarding.Outbox(self.server)
         self.server.rules += [
             self.pauses,
+            self.outbox,
             self.limits,
             self.dependencies,
             OrderRules(self.server, self.plan),
@@ -356,6 +361,7 @@ class _World:
             self.dependencies,
             self.progress,
             self.pauses,
+            self.outbox,
         )
         self.parts.append(part)
         return part
@@ -501,6 +507,8 @@ class _World:
         if self.server.paused_since():
             self.pauses.note_resume(CLOSER.name)
             closer.queue.resume()
+        closer.forward()
+        self.outbox.check_stored()
         Sweeper(closer.queue, threads=1).sweep_once(full=bool(self.server.owed))
         self._check_deadlines()
         self.server.check_schedules(is_punctual=self.plan.is_punctual)

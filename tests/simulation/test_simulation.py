@@ -90,6 +90,17 @@ def test_schedules_follow_deploys(seeds: range) -> None:
 
 
 @pytest.mark.parametrize("seeds", quarter_in_ci(range(60)), ids=str)
+def test_a_batch_in_the_outbox_is_stored_once(seeds: range) -> None:
+    seen: Counter[str] = Counter()
+    for seed in seeds:
+        outcome = run_seed(seed, "outbox")
+        assert outcome.violation is None, f"python -m tests.simulation --outbox --first {seed}"
+        seen += outcome.counts
+
+    assert seen["forwarded"] > 0
+
+
+@pytest.mark.parametrize("seeds", quarter_in_ci(range(60)), ids=str)
 def test_no_entry_is_deleted_without_its_record(seeds: range) -> None:
     seen: Counter[str] = Counter()
     for seed in seeds:

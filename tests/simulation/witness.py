@@ -34,6 +34,9 @@ from tests.simulation.plan import Fate
 UNSURE = timedelta(seconds=1.2)
 """How far a process's idea of the store's time may be from it: dates come in whole seconds."""
 
+PROMISED_LEAD = timedelta(seconds=1)
+"""How far ahead a first entry may be, if its producer chose the batch id by its own clock."""
+
 BELIEVED = timedelta(seconds=12)
 """For how long a worker that was seen lapsed may be taken for dead, and then the write."""
 
@@ -187,6 +190,9 @@ class Witness(MemoryStore):
     rules: list[Rules] = field(factory=list)
     counts: Counter[str] = field(factory=Counter)
     """How often each thing of interest has happened."""
+    promised: set[str] = field(factory=set)
+    """The batches whose ids were chosen before a commit."""
+    _has_object: set[str] = field(factory=set)
     _written_at: dict[str, datetime] = field(factory=dict)
     """When each batch was last written, other than to mark it."""
     _wanted_before: dict[str, set[str]] = field(factory=lambda: defaultdict(set))
@@ -309,7 +315,9 @@ class Witness(MemoryStore):
 
     def _see_write(self, key: str, body: bytes) -> None:
         if key.startswith(keys.BATCHES):
-            self._see_batch(decode_batch(body, key))
+            batch = decode_batch(body, key)
+            self._forget_stale_first_entry(batch)
+            self._see_batch(batch)
         elif key.startswith(keys.SCHEDULES):
             self._see_schedule(decode_schedule(body, key))
         elif key == control.KEY:
@@ -327,6 +335,16 @@ class Witness(MemoryStore):
             self._see_ring(body)
         elif entry := keys.parse_entry(key):
             self._see_entry(entry, body)
+
+    def _forget_stale_first_entry(self, new: Batch) -> None:
+        """A relay's object replaces the producer's first entry, if nobody has acted on that."""
+        old = self.batches.get(new.id)
+        is_relayed = new.id in self.promised and new.tasks and new.tasks[0].version == 1
+        if old and is_relayed and new.id not in self._has_object:
+            if old.tasks[0].created_at != new.tasks[0].created_at:
+                self.counts["replaced first entries"] += 1
+                del self.batches[new.id]
+        self._has_object.add(new.id)
 
     def _see_control(self) -> None:
         old = self.pause_ends
@@ -541,7 +559,8 @@ class Witness(MemoryStore):
         key = _ready_key(new)
         if key is None:
             return
-        if wrong := _wrong_with(new, self.now()):
+        lead = PROMISED_LEAD if old is None and new.id in self.promised else timedelta(0)
+        if wrong := _wrong_with(new, self.now(), lead):
             raise Violation(f"index: {key} {wrong}")
         if key == _ready_key(old):
             return
@@ -660,7 +679,7 @@ def _ended_keys(batch: Batch) -> list[str]:
     ]
 
 
-def _wrong_with(batch: Batch, now: datetime) -> str:
+def _wrong_with(batch: Batch, now: datetime, lead: timedelta) -> str:
     """Say what a ready key says that is not so; nothing if all is right."""
     left = [task for task in batch.tasks if not task.status.is_final]
     deadlines = [task.expires_at.timestamp() for task in left if task.expires_at]
@@ -670,7 +689,7 @@ def _wrong_with(batch: Batch, now: datetime) -> str:
     free = [task for task in free if not task.is_waiting] or free
     pending = [task.available_at for task in free if task.status is TaskStatus.PENDING]
     latest = max(min(pending), now + UNSURE) if pending else now + PARKED
-    if (due := keys.time_of_epoch_minute(batch.due, batch.micros)) > latest:
+    if (due := keys.time_of_epoch_minute(batch.due, batch.micros)) > latest + lead:
         return f"comes {due - latest} late"
     if deadlines and (batch.expires is None or batch.expires > math.ceil(min(deadlines))):
         return f"does not tell of the deadline at {min(deadlines)}"

@@ -5,6 +5,7 @@ from tests.simulation.faults import (
     deploys,
     features,
     forgetting,
+    forwarding,
     groups,
     journaling,
     ordered,
@@ -30,6 +31,7 @@ MODULES = (
     ordered,
     declaring,
     deploys,
+    forwarding,
 )
 CATALOGS = [module.catalog for module in MODULES]
 FAULTS = {fault.name: fault for each in CATALOGS for fault in each.faults}

@@ -1,0 +1,31 @@
+"""Planted faults of the batches that wait in an outbox."""
+
+from datetime import timedelta
+
+from attrs import evolve
+
+from buquet.core import index
+from buquet.core.model import changed
+from tests.simulation.faults.planting import Catalog
+
+catalog = Catalog("outbox")
+add, wrap = catalog.add, catalog.wrap
+
+PROMISED = "client.submit.promised"
+CREATE_ONCE = f"{PROMISED}._create_object_once"
+
+add("index", "an old id dates a first entry", f"{PROMISED}.MAX_ENTRY_AGE", timedelta(days=1))
+add("index", "a fast clock dates a first entry", f"{PROMISED}.MAX_ENTRY_LEAD", timedelta(days=1))
+
+
+@wrap("outbox", "a relay writes a first entry", f"{PROMISED}.store")
+def _(store, ledger, group, *rest):
+    return store(ledger, [evolve(item, is_repeat=False) for item in group], *rest)
+
+
+@wrap("G2|G4", "a relay replaces a stored batch", CREATE_ONCE)
+def _(_create, ledger, new):
+    def edit(batch, facts):
+        return index.with_tasks(batch, new.tasks, facts.now, facts.tail, wake=True)
+
+    return list(ledger.change(new.id, edit, absent=changed(new, tasks=())).batch.tasks)
