@@ -36,7 +36,30 @@ def after_commit(connection: Any, function: Callable[[], None]) -> Callback:
     if callback.savepoint_id and "savepoint_commit" not in vars(connection):
         connection.savepoint_commit = partial(_release_and_call, connection)
     connection.on_commit(callback)
+    tie_to_all_savepoints(connection, callback)
     return callback
+
+
+def tie_to_all_savepoints(connection: Any, callback: Callable[[], None]) -> None:
+    """Have Django drop its latest callback on a rollback to any savepoint that exists now.
+
+    By itself, it heeds those of `atomic` blocks, but not those from `transaction.savepoint`.
+    """
+    if connection.run_on_commit and connection.run_on_commit[-1][1] is callback:
+        savepoint_ids, *rest = connection.run_on_commit[-1]
+        earlier = _EarlierSavepoints(savepoint_ids)
+        earlier.last_number = connection.savepoint_state
+        connection.run_on_commit[-1] = (earlier, *rest)
+
+
+class _EarlierSavepoints(set[str]):
+    """A set that also claims to contain the savepoints up to a number. Their ids end with it."""
+
+    last_number = 0
+
+    def __contains__(self, savepoint_id: object) -> bool:
+        number = str(savepoint_id).rpartition("_x")[2]
+        return super().__contains__(savepoint_id) or int(number) <= self.last_number
 
 
 def latest_callback(connection: Any) -> Callback | None:

@@ -5,7 +5,7 @@ telling anybody. So a callback also stores the calls that follow it only if thei
 to run, and none of the site's own comes between.
 
 That takes a look at `connection.run_on_commit` and `connection.savepoint_ids`, which Django does
-not document. They are only read. Without them, each callback stores just its own call.
+not document. Without them, each callback stores just its own call.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from buquet.client.on_commit import (
     names_of,
     store_calls,
 )
+from buquet.contrib.django.atomic_blocks import tie_to_all_savepoints
 from buquet.errors import StoreError, SubmitUnclear
 
 
@@ -47,7 +48,10 @@ def store_on_commit(call: Call, using: str | None) -> None:
     remote_count = commit.steps[-1].remote_count if commit.steps else 0
     remote_count += is_remote(call)
     commit.steps.append(_Step(call, savepoint_ids, follows_call, remote_count))
-    transaction.on_commit(_Callback(call, commit, len(commit.steps) - 1, connection), using=using)
+    own_callback = _Callback(call, commit, len(commit.steps) - 1, connection)
+    transaction.on_commit(own_callback, using=using)
+    with suppress(AttributeError, TypeError, ValueError):
+        tie_to_all_savepoints(connection, own_callback)
 
 
 @frozen

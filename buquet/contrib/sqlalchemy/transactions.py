@@ -38,7 +38,13 @@ from buquet.errors import StoreError, StoreUnavailable, SubmitUnclear
 POSTGRESQL_IN_FAILED_TRANSACTION = 3
 """libpq's `PQTRANS_INERROR`, as psycopg and psycopg2 report it."""
 
-_WRITING_SQL = re.compile(r"\s*(INSERT|UPDATE|DELETE|MERGE|REPLACE)\b", re.IGNORECASE)
+_WRITING_SQL = re.compile(
+    r"""
+    (?: \s | --[^\n]* | /\*.*?\*/ )*+
+    (?: REPLACE | (?: WITH\b.*?\b )? (?: INSERT | UPDATE | DELETE | MERGE ) ) \b
+    """,
+    re.IGNORECASE | re.DOTALL | re.VERBOSE,
+)
 
 this_thread = threading.local()
 """Its `commits` counts the commits of all sessions in the current thread."""
@@ -60,6 +66,8 @@ class _Transaction:
     is_rolled_back: bool = False
     has_leftovers: bool = False
     """Whether `Leftovers` decides about the calls, if the session is closed without a commit."""
+    has_outlived_success: bool = False
+    """Whether calls still waited when their request or task succeeded."""
 
 
 @frozen
@@ -100,8 +108,10 @@ class Leftovers:
                     with suppress(SQLAlchemyError):  # then nothing can commit the row either
                         remove_from_outbox(each.outbox, each.session, each.direct.captured)
                 calls.append(each.direct)
-            elif not is_open:
-                _warn_if_dropped_without_rows(state, [each.call])
+                continue
+            state.has_outlived_success = has_succeeded
+            if not is_open:
+                _warn_if_dropped_by_mistake(state, [each.call])
         return calls
 
 
@@ -263,7 +273,7 @@ def _submit_or_drop(session: Session, transaction: SessionTransaction) -> None:
     if state.is_committed and transaction.parent is None:
         if state.save:
             state.save()
-        store_all(state.calls)
+        store_all(state.calls, is_committed=True)
     elif state.is_committed:
         parent = _state_of(session, _innermost(session))
         parent.calls += state.calls
@@ -272,23 +282,23 @@ def _submit_or_drop(session: Session, transaction: SessionTransaction) -> None:
         # `with Session()` doesn't roll back after an exception, but only closes the session.
         state.is_rolled_back |= sys.exception() is not None
         if state.is_rolled_back or not state.has_leftovers:
-            _warn_if_dropped_without_rows(state, state.calls)
+            _warn_if_dropped_by_mistake(state, state.calls)
 
 
-def _warn_if_dropped_without_rows(state: _Transaction, dropped: list[Call]) -> None:
-    """Calls that have no rows beside them were probably meant for the commit before."""
+def _warn_if_dropped_by_mistake(state: _Transaction, dropped: list[Call]) -> None:
+    """Warn if a commit was probably forgotten, or came before the calls that were meant for it."""
     if any(connection.in_transaction() for connection in state.connections):
         # The outer transaction may still commit the outbox's rows.
         dropped = [call for call in dropped if isinstance(call, DirectCall)]
-    if dropped and not _has_writes(state):
+    if dropped and (state.has_outlived_success or not _has_writes(state)):
         logger.warning(
             "These tasks were not submitted, since their transaction ended without a commit: %s. "
-            "Unless you meant to roll back, call submit_on_commit before the commit.",
+            "Unless you meant to roll back, commit after you call submit_on_commit.",
             names_of(dropped),
         )
 
 
-def store_all(calls: list[Call]) -> None:
+def store_all(calls: list[Call], *, is_committed: bool = False) -> None:
     """Store calls that no longer wait. Raise a `StoreError` that names any that are lost."""
     with ExitStack() as stack:
         # In eager mode, the error of one task must not keep the others from being stored.
@@ -300,4 +310,5 @@ def store_all(calls: list[Call]) -> None:
             may_pass = isinstance(error, SubmitUnclear | StoreUnavailable)
             kind = StoreUnavailable if may_pass else StoreError
             direct_calls = [call for call in calls if isinstance(call, DirectCall)]
-            raise kind(f"{describe_unstored(direct_calls)} {error}") from error
+            unstored = describe_unstored(direct_calls, is_committed=is_committed)
+            raise kind(f"{unstored} {error}") from error

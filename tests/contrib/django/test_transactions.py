@@ -157,6 +157,21 @@ def test_a_rollback_of_the_transaction_or_a_savepoint_discards_a_task(submit):
 
 
 @each_way
+@pytest.mark.parametrize("surround", [nullcontext, as_in_test_case])
+def test_a_rollback_to_a_savepoint_outside_atomic_discards_a_task(submit, surround, caplog):
+    with surround(), transaction.atomic():
+        first = submit()
+        savepoint = transaction.savepoint()
+        submit()
+        transaction.savepoint_rollback(savepoint)
+        last = submit()
+    forward()
+
+    assert (set(stored_ids()), row_count()) == ({first.id, last.id}, 0)
+    assert "may never run" not in caplog.text
+
+
+@each_way
 @pytest.mark.parametrize("key", [{}, *KEYS], ids=str)
 def test_a_task_survives_an_outage_and_a_failing_callback(submit, key):
     with store_down(), transaction.atomic():

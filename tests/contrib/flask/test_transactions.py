@@ -72,6 +72,8 @@ WRITES = {
     "flush": lambda shop: (shop.session.add(shop.Row()), shop.session.flush()),
     "statement": lambda shop: shop.session.execute(update(shop.Row).values(count=1)),
     "text": lambda shop: shop.session.execute(text("delete from row")),
+    "comments": lambda shop: shop.session.execute(text("/* a\nb */ -- c\ndelete from row")),
+    "with": lambda shop: shop.session.execute(text("with a as (select 1) delete from row")),
 }
 IN_EACH_PLACE = pytest.mark.parametrize("place", ["request", "task", "command", "script"])
 
@@ -152,7 +154,7 @@ def test_a_commit_in_a_teardown_function_does_not_repeat_a_call(shop):
     assert shop.count_jobs() == 1
 
 
-def test_a_call_on_commit_is_dropped_with_the_writes_that_it_waits_for(shop):
+def test_a_call_on_commit_is_dropped_with_the_writes_that_it_waits_for(shop, caplog):
     def view():
         shop.buquet.submit_on_commit(shop.job.prepare())
         shop.session.add(shop.Row())
@@ -160,6 +162,7 @@ def test_a_call_on_commit_is_dropped_with_the_writes_that_it_waits_for(shop):
     shop.request(view)
 
     assert shop.count_jobs() == 0
+    assert caplog.text.count("These tasks were not submitted") == 1
 
 
 def test_an_error_response_is_no_success(shop):

@@ -376,7 +376,9 @@ def site(sqlite):
     yield lambda *given, **config: made.append(Site(sqlite, *given, **config)) or made[-1]
     for each in made:
         with each.app.app_context():
-            each.session.get_bind().dispose()
+            engine = each.session.get_bind()
+            each.session.remove()  # or a later test's submit would wait for its writes
+            engine.dispose()
 
 
 def submit_now(function, *args):
