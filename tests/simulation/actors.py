@@ -124,26 +124,25 @@ class Part:
     # --- producers and operators
 
     def _act(self) -> None:
+        submits = {"submit": self._submit, "submit_many": self._submit_many, "commit": self._commit}
+        chores = {
+            "forward": self.forward,
+            "prune": self._prune,
+            "sweep": self._sweep_fully,
+            "list": self._list,
+        }
         for number, act in enumerate(self.plan.acts):
             sleep_until(act.at)
             if act.order:
                 self._submit_ordered(act, number)
-            elif act.what in ("submit", "submit_many"):
-                (self._submit if act.what == "submit" else self._submit_many)(act, number)
-            elif act.what == "commit":
-                self._commit(act, number)
-            elif act.what == "forward":
-                self.forward()
+            elif act.what in submits:
+                submits[act.what](act, number)
             elif act.what in ("save", "enable", "disable", "plan"):
                 self._schedule(act)
             elif act.what in ("pause", "resume"):
                 self._switch(act)
-            elif act.what == "prune":
-                self._prune()
-            elif act.what == "sweep":
-                self._sweep_fully()
-            elif act.what == "list":
-                self._list()
+            elif act.what in chores:
+                chores[act.what]()
             else:
                 self._change(act)
 

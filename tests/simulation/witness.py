@@ -340,10 +340,10 @@ class Witness(MemoryStore):
         """A relay's object replaces the producer's first entry, if nobody has acted on that."""
         old = self.batches.get(new.id)
         is_relayed = new.id in self.promised and new.tasks and new.tasks[0].version == 1
-        if old and is_relayed and new.id not in self._has_object:
-            if old.tasks[0].created_at != new.tasks[0].created_at:
-                self.counts["replaced first entries"] += 1
-                del self.batches[new.id]
+        is_first_object = old and is_relayed and new.id not in self._has_object
+        if is_first_object and old.tasks[0].created_at != new.tasks[0].created_at:
+            self.counts["replaced first entries"] += 1
+            del self.batches[new.id]
         self._has_object.add(new.id)
 
     def _see_control(self) -> None:
