@@ -115,6 +115,7 @@ simulate: $(READY) ## Run SEEDS=2000 simulated fleets; no promise may break
 	$(BIN)/python -m tests.simulation --seeds $(SEEDS) --keep tests/simulation/kept --groups
 	$(BIN)/python -m tests.simulation --seeds $(SEEDS) --keep tests/simulation/kept --ordered
 	$(BIN)/python -m tests.simulation --seeds $(SEEDS) --keep tests/simulation/kept --options
+	$(BIN)/python -m tests.simulation --seeds $(SEEDS) --keep tests/simulation/kept --deploys
 	$(BIN)/python -m tests.simulation --seeds $(SEEDS) --keep tests/simulation/kept --outbox
 
 .PHONY: seeds
