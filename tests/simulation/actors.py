@@ -133,7 +133,7 @@ class Part:
         }
         for number, act in enumerate(self.plan.acts):
             sleep_until(act.at)
-            if act.order:
+            if act.order and act.what != "commit":
                 self._submit_ordered(act, number)
             elif act.what in submits:
                 submits[act.what](act, number)
@@ -172,7 +172,12 @@ class Part:
         ]
 
     def _commit(self, act: Act, number: int) -> None:
-        group = self._group(act, self._inputs(act, number))
+        inputs = self._inputs(act, number)
+        if act.order:
+            calls = enumerate(_ordered_calls(act, inputs))
+            group = [self.queue.intake.item(*call, number=n) for n, call in calls]
+        else:
+            group = self._group(act, inputs)
         self._note_tasks(self.outbox.commit(self.queue, group, act.duration))
 
     def forward(self) -> None:

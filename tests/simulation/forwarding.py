@@ -9,7 +9,7 @@ from attrs import define, evolve, field
 
 from buquet.core import keys
 from buquet.errors import StoreError, SubmitUnclear, UnknownDependency
-from tests.simulation import plan
+from tests.simulation import ordered_plans, plan
 from tests.simulation.plan import Act, Actor, Fate
 from tests.simulation.witness import Rules, Violation, Witness
 
@@ -17,14 +17,16 @@ TRANSACTION_SECONDS = (0.0, 0.0, 0.0, 0.5, 25.0, 45.0, 500.0)
 
 
 def make(seed):
-    """Draw a plan of the main family, whose plain submits race with two relays."""
+    """Draw a main or an ordered plan, whose submits race with two relays."""
     chance = Random(f"outbox {seed}")
-    base = plan.make(seed)
+    base = plan.make(seed) if seed % 3 else ordered_plans.make_for_outbox(seed // 3)
 
     def waiting(act):
         is_plain = act.what in ("submit", "submit_many") and not act.key
         seconds = chance.choice(TRANSACTION_SECONDS)
-        return evolve(act, what="commit", duration=seconds) if is_plain else act
+        return (
+            evolve(act, what="commit", duration=seconds, order=act.order[:1]) if is_plain else act
+        )
 
     actors = [
         evolve(each, acts=tuple(map(waiting, each.acts)), is_old=False) for each in base.actors
@@ -47,9 +49,11 @@ class Outbox(Rules):
 
     server: Witness
     rows: dict = field(factory=dict)
-    """The items of each row, by batch id."""
+    """The items of each row, by receipt."""
     tokens: dict = field(factory=dict)
     """The token of each committed task, by the id that its producer was given."""
+    ordered_tokens: set = field(factory=set)
+    """The tokens of the committed tasks with an order key, whose ids aren't chosen in advance."""
     _first_entries: dict = field(factory=dict)
 
     def commit(self, queue, group, begun_ago):
@@ -57,28 +61,32 @@ class Outbox(Rules):
         # Imported here, since `make compare` also loads this module with earlier releases.
         from buquet.client.submit import promised
 
+        receipt = queue.ledger.random_hex(16)
+        if group[0].order_key:
+            self.rows[receipt] = group
+            self.ordered_tokens.update(item.input["token"] for item in group)
+            return self._submit(queue, group, receipt)
         begun = queue.store.clock.now() - timedelta(seconds=begun_ago)
-        seeded = Random(queue.ledger.random_hex(16)).getrandbits
-        with mock.patch.object(promised.secrets, "randbits", seeded):
-            items = promised.with_batch_id(group, begun)
-        self.rows[items[0].batch_id] = items
+        with mock.patch.object(promised.secrets, "randbits", Random(receipt).getrandbits):
+            items = self.rows[receipt] = promised.with_batch_id(group, begun)
         self.server.promised.add(items[0].batch_id)
         for number, item in enumerate(items):
             self.tokens[keys.task_id(item.batch_id, number)] = item.input["token"]
-        return self._submit(queue, items)
+        return self._submit(queue, items, receipt)
 
     def forward(self, queue):
         """Store the tasks of the rows that are there now, and yield them."""
-        for items in list(self.rows.values()):
-            yield from self._submit(queue, [evolve(item, is_repeat=True) for item in items])
+        for receipt, items in list(self.rows.items()):
+            repeats = [evolve(item, is_repeat=True) for item in items]
+            yield from self._submit(queue, repeats, receipt)
 
-    def _submit(self, queue, items):
+    def _submit(self, queue, items, receipt):
         from buquet.outbox.receipts import AtMostOnceSubmit
 
         with suppress(StoreError, SubmitUnclear, UnknownDependency):
             with queue.hooks.running_pending_on_exit():
-                tasks = AtMostOnceSubmit(queue.ledger, items, "receipt").submit()
-            self.rows.pop(items[0].batch_id, None)
+                tasks = AtMostOnceSubmit(queue.ledger, items, receipt).submit()
+            self.rows.pop(receipt, None)
             return tasks
         return []
 
@@ -97,3 +105,5 @@ class Outbox(Rules):
         for task_id, token in self.tokens.items():
             if task_id not in stored or stored[task_id].input["token"] != token:
                 raise Violation(f"outbox: {token} was committed, and is not stored as {task_id}")
+        if lost := self.ordered_tokens - {(it.input or {}).get("token") for it in stored.values()}:
+            raise Violation(f"outbox: {min(lost)} was committed, and is not stored")

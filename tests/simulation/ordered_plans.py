@@ -47,6 +47,25 @@ def make(seed: int) -> Plan:
     return SCENES[seed % len(SCENES)](plan, chance)
 
 
+def make_for_outbox(seed: int) -> Plan:
+    """Draw a plan whose calls each take several writes, while other producers append too."""
+    chance = Random(f"ordered rows {seed}")
+    size = {"ordered batch": chance.choice([1, 2, 3])}
+    plan = Plan(seed, (), calm_at=CALM_AT, constants=size, **STORES[seed % len(STORES)])
+    producers = [
+        _client(
+            chance,
+            f"producer-{n}",
+            [
+                _job(at, count=chance.choice([1, 4, 7]), mixes=chance.random() < 0.3)
+                for at in _times(chance, 2, 0, chance.choice([0.1, 6]))
+            ],
+        )
+        for n in range(3)
+    ]
+    return _troubled(plan, chance, [*producers, *_workers(chance, 1)], chance.choice([0, 0.04]))
+
+
 def _anything(plan: Plan, chance: Random) -> Plan:
     """Several producers share two keys, while workers are killed and an operator interferes."""
     producers = [

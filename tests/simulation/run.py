@@ -535,7 +535,11 @@ class _World:
         """See that nothing stays of tasks that were pruned."""
         sleep_until(self.engine.time + 2 * A_DAY)
         # The marks of an ordered task's idempotency key stay for as long as that task's batch.
-        has_marks = any(act.order and act.key for each in self.plan.actors for act in each.acts)
+        has_marks = any(
+            act.order and (act.key or act.what == "commit")
+            for each in self.plan.actors
+            for act in each.acts
+        )
         for _ in range(1 + has_marks):
             closer.queue.prune(older_than=timedelta(days=1))
         closer.store.flush()

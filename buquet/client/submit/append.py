@@ -6,7 +6,8 @@ and the task starts the next one. The mark also wakes the next batch, as it woul
 
 Each write leaves a random token, its *receipt*, in its tasks, so that a repeat can find them. An
 idempotency key or an outbox row may be repeated by another process, which wouldn't know where to
-look. Each therefore has an empty batch of its own, whose marks name the batches to search.
+look. Each therefore has an empty batch of its own, whose marks name the batches to search. A row's
+later writes need no mark, since they can only follow its first.
 """
 
 from __future__ import annotations
@@ -33,6 +34,9 @@ RECEIPT = "receipt"
 
 UNIQUE_KEY = "unique_key"
 """The key in `Task.extra` that holds the batch id of the task's idempotency key."""
+
+TASKS_PER_ROW = 8 * sequences.MAX_TASKS_PER_BATCH
+"""How many tasks of a sequence share an outbox row, and so the write that marks its batch."""
 
 
 def serial_id(item: Item) -> str:
@@ -94,6 +98,7 @@ class _Append:
     _receipt: str
     _unclear_tasks: list[Task]
     _tried_batch_ids: set[str] = field(factory=set, init=False)
+    _searched_count: int = field(default=0, init=False)
 
     def run(self) -> list[Task]:
         tries = 0
@@ -170,6 +175,8 @@ class _Append:
         found = self._own(self._tasks_in(tried, last))
         if found or not (self._key or first.receipt):
             return found
+        if first.follows:
+            return self._search_from(first.follows, last)
 
         def search_or_mark(own: Batch, facts: Facts) -> Batch:
             found[:] = self._search_marked_batches(own, last, facts.now)
@@ -185,6 +192,17 @@ class _Append:
         absent = index.with_entry_moved(empty, self._ledger.now(), "0")
         self._ledger.change(own_id, search_or_mark, absent=absent)
         return found
+
+    def _search_from(self, batch_id: str, last: Batch) -> list[Task]:
+        """Return this write's tasks from the closed batches, beginning with the given one."""
+        # If each try searched them all again, it would lose each race for a busy sequence.
+        first_number = sequences.batch_number(batch_id) + self._searched_count
+        for number in range(first_number, sequences.batch_number(last.id)):
+            batch = self._ledger.batch(sequences.batch_id_at(batch_id, number))
+            if found := self._own(batch.tasks if batch else ()):
+                return found
+            self._searched_count += 1
+        return []
 
     def _search_marked_batches(self, own: Batch, last: Batch, now: datetime) -> list[Task]:
         """Return the task of the first item's outbox row, or the holder of its idempotency key."""

@@ -429,12 +429,24 @@ def test_a_stalled_producer_does_not_repeat_a_batch_that_a_worker_has_forwarded_
 
 def test_ordered_calls_keep_their_order_and_share_rows():
     with store_down(), transaction.atomic():
-        thumbnail.using(order_key="key").submit_many(calls(130))
+        thumbnail.using(order_key="key").submit_many(calls(300))
         assert row_count() == 2
     forward()
 
     tasks = sorted(get_queue().list(limit=None), key=lambda task: sequences.position(task.id))
-    assert [task.input for task in tasks] == calls(130)
+    assert [task.input for task in tasks] == calls(300)
+
+
+@pytest.mark.parametrize("earlier", [0, 5])
+def test_a_long_sequence_takes_no_more_writes_than_outside_a_transaction(earlier):
+    def writes(key, block):
+        ordered = thumbnail.using(order_key=key)
+        ordered.submit_many(calls(earlier))
+        with counting_writes() as write, block:
+            ordered.submit_many(calls(1000))
+        return write.call_count
+
+    assert 0 < writes("in", transaction.atomic()) <= writes("out", nullcontext())
 
 
 @pytest.mark.parametrize("seconds", [-3600, 3600])

@@ -13,6 +13,7 @@ add, wrap = catalog.add, catalog.wrap
 
 PROMISED = "client.submit.promised"
 CREATE_ONCE = f"{PROMISED}._create_object_once"
+SEARCH_FROM = "client.submit.append._Append._search_from"
 
 add("index", "an old id dates a first entry", f"{PROMISED}.MAX_ENTRY_AGE", timedelta(days=1))
 add("index", "a fast clock dates a first entry", f"{PROMISED}.MAX_ENTRY_LEAD", timedelta(days=1))
@@ -29,3 +30,8 @@ def _(_create, ledger, new):
         return index.with_tasks(batch, new.tasks, facts.now, facts.tail, wake=True)
 
     return list(ledger.change(new.id, edit, absent=changed(new, tasks=())).batch.tasks)
+
+
+@wrap("once", "a row's later write searches only the last batch", SEARCH_FROM)
+def _(*_):
+    return []
