@@ -6,7 +6,9 @@ batch accepts tasks. See docs/internals/protocol.md.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from datetime import datetime
+from itertools import groupby
 
 from buquet.core import keys
 from buquet.core.model import MAX_BATCH_TASKS, Batch
@@ -55,6 +57,11 @@ def previous_batch_id(batch_id: str) -> str | None:
 def position(task_id: str) -> tuple[int, int]:
     """Return a value by which the tasks of a sequence sort in their order."""
     return batch_number(task_id), keys.task_number(task_id)
+
+
+def last_first(batch_ids: Iterable[str]) -> list[list[str]]:
+    """Group batch ids by sequence, each from its last batch to its first. Others stay alone."""
+    return [list(group) for _, group in groupby(sorted(batch_ids), shared_prefix)]
 
 
 def next_task_id(batch: Batch, now: datetime) -> str:

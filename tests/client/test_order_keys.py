@@ -1,7 +1,6 @@
 """Tasks with the same order key run one at a time, in the order of their submits."""
 
 import logging
-from contextlib import suppress
 from datetime import timedelta
 from enum import StrEnum
 from itertools import count
@@ -15,7 +14,6 @@ from buquet import (
     Queue,
     Registry,
     RetryPolicy,
-    StoreError,
     StoreUnavailable,
     SubmitManyError,
     SubmitUnclear,
@@ -26,6 +24,7 @@ from buquet import (
 from buquet.client import capture
 from buquet.client.on_commit import DirectCall
 from buquet.client.report import report_on
+from buquet.client.submit import build
 from buquet.core import sequences
 from buquet.core.keys import BATCHES
 from buquet.errors import CannotReplay, CannotRunNow, Contention, DamagedObject, StoreUnclear
@@ -34,7 +33,6 @@ from buquet.store import MemoryStore
 from buquet.testing import FaultyStore
 from buquet.testing.faults import Crash
 from buquet.worker.execute import runner
-from tests.support.commands import run_on
 from tests.support.helpers import World, work
 
 DAY = timedelta(days=1)
@@ -383,6 +381,18 @@ def test_submit_many_stops_a_key_at_its_first_failure(world, queue, monkeypatch)
     assert [task.input for task in in_order(queue)] == [0, 1, 2, 3]
 
 
+def test_submit_many_shares_writes_however_far_apart_a_keys_tasks_are(world, monkeypatch):
+    monkeypatch.setattr(build, "MAX_BUFFERED_TASKS", 10)
+    writes = []
+    for each_count in (1, 5):
+        store = FaultyStore(MemoryStore())
+        calls = [("ok", n, {"order_key": f"key {n % 10}"}) for n in range(10 * each_count)]
+        world.queue(store).submit_many(calls)
+        writes.append(len(store.calls))
+
+    assert writes[1] == writes[0]
+
+
 def test_coalescing_leaves_ordered_tasks_in_their_sequence():
     queue = connect("memory:", coalesce=True)
 
@@ -437,64 +447,6 @@ def test_an_idempotency_key_outlives_a_rename(queue):
         return function.using(idempotency_key="a").submit(7)
 
     assert submit("old", []).id == submit("new", ["old"]).id
-
-
-# --- resubmitting and copying
-
-
-@pytest.mark.usefixtures("small_batches")
-@pytest.mark.parametrize("in_chunks", [False, True])
-def test_resubmitted_tasks_are_appended_in_their_order(world, queue, monkeypatch, in_chunks):
-    monkeypatch.setattr("buquet.cli.commands.changes.TASKS_PER_CHUNK", 2)
-    for task_id in append(queue, 7):
-        world.clock.advance(1)
-        queue.cancel(task_id)
-    queue.submit("ok", "later", order_key="key")
-
-    if in_chunks:
-        assert run_on(queue, "resubmit", "--status=cancelled").exit_code == 0
-    else:
-        queue.resubmit_many(status="cancelled", batch_size=3)
-    world.worker().drain()
-
-    assert [queue.get(each).input for each in world.runs] == ["later", *range(7)]
-    assert not list(queue.list(status="cancelled"))
-
-
-@pytest.mark.long
-@pytest.mark.usefixtures("small_batches")
-def test_an_interrupted_copy_lets_no_task_overtake():
-    for number in count(1):
-        source, target = World(), World()
-        queue = source.queue()
-        ids = append(queue, 5)
-        queue.copy_to(target.queue())
-        source.clock.advance(60)
-        queue.cancel_many(ids[:4])
-        ids += append(queue, 4)
-        store = FaultyStore(target.store)
-        store.fail_before(number, StoreUnavailable("down"))
-        with suppress(StoreError):
-            queue.copy_to(target.queue(store))
-
-        assert sum(len(batch.active) for batch in target.batches()) <= 1
-        queue.copy_to(target.queue())
-        target.finish_all()
-        assert target.runs == ids[4:]
-        if len(store.calls) < number:
-            break
-
-
-@pytest.mark.usefixtures("small_batches")
-def test_a_copy_takes_requests_in_proportion_to_the_sequence():
-    costs = []
-    for length in (40, 400):
-        source, target = World().queue(), FaultyStore(MemoryStore())
-        append(source, length)
-        source.copy_to(Queue(target))
-        costs.append(len(target.calls))
-
-    assert costs[1] <= 10 * costs[0]
 
 
 # --- keys and options

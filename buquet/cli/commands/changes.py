@@ -27,10 +27,10 @@ from buquet.cli.session import Session
 from buquet.client.change.actions import ACTIONS
 from buquet.client.change.update import CancelReport, ChangeReport, expired_notice
 from buquet.client.queue import Queue
-from buquet.core import texts
+from buquet.core import keys, texts
 from buquet.core.model import Task, TaskStatus
 from buquet.core.transitions import MAX_REASON_CHARS
-from buquet.errors import BuquetError, InvalidOptions
+from buquet.errors import BuquetError, InvalidOptions, StoreError, SubmitUnclear
 from buquet.process.exits import FAILED, INTERRUPTED
 from buquet.process.stopping import stop_on_signal
 
@@ -255,7 +255,7 @@ class _BulkCommand:
                 errors += report.errors.values()
                 left -= len(chunk)
                 advance(len(chunk))
-                if stop.is_set() or show.first_store_error(report.errors.values()):
+                if stop.is_set() or self._must_stop_after(report):
                     break
         code = show.report_errors(errors)
         self.print_summary(outcome)
@@ -263,6 +263,13 @@ class _BulkCommand:
             others = texts.count(left, "task is", "tasks are")
             show.note(f"{others} left. Run the same command again to continue.")
         return INTERRUPTED if left and stop.is_set() else code
+
+    def _must_stop_after(self, report: ChangeReport) -> bool:
+        """Return whether the store is unusable, or a later chunk could upset a key's order."""
+        passing = (StoreError, SubmitUnclear)
+        failed_ids = [key for key, error in report.errors.items() if isinstance(error, passing)]
+        may_be_ordered = any(keys.is_derived_id(keys.batch_id_of_task(key)) for key in failed_ids)
+        return may_be_ordered or bool(show.first_store_error(report.errors.values()))
 
     def _json_report(self, report: ChangeReport) -> _JsonReport:
         if self.action == "cancel":  # running tasks are only asked to stop, and listed separately

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+from bisect import insort
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import partial
 from itertools import chain
 from typing import Any, Unpack
 
-from attrs import Factory, frozen
+from attrs import Factory, evolve, frozen
 
 from buquet.client.change.replay import Replay
 from buquet.client.change.resubmit import require_ended
 from buquet.client.change.update import BulkChange, dependency_levels, packed_dependencies
+from buquet.client.query.selection import Selection
 from buquet.core import sequences, transitions
 from buquet.core.index import INDEXED_STATUSES
 from buquet.core.model import Task, TaskStatus
@@ -46,6 +49,9 @@ class Action:
     reruns_tasks: bool = False
     """Whether the action makes ended tasks run again. If so, it must be applied to a task's
     dependencies before the task itself."""
+    ends_tasks: bool = False
+    """Whether the action ends tasks. If so, it must be applied to a sequence from its last task to
+    its first, or workers would start the tasks that it hasn't reached yet."""
     makes_copies: bool = False
     """Whether the action submits copies of the tasks. If so, `transition` changes nothing, and only
     checks that a task may be copied."""
@@ -55,23 +61,48 @@ class Action:
         """Whether the tasks can be given a new deadline."""
         return "ttl" in self.options
 
-    def ids_in_order(self, tasks: Iterable[Task]) -> Iterator[str]:
-        """Yield the tasks' ids in the order in which to apply the action.
+    def select(
+        self, wanted: Selection, search: Callable[[Selection], Iterable[Task]]
+    ) -> Iterable[Task]:
+        """Search for the tasks to change. If a limit cuts a sequence, take its proper end."""
+        if wanted.limit is None or not self._heeds_order:
+            return search(wanted)
+        found = list(search(wanted))
+        counts = Counter(task.order_key for task in found if task.order_key)
+        if not counts or len(found) < wanted.limit:
+            return found
+        chosen: dict[str, list[Task]] = {key: [] for key in counts}
+        for task in search(evolve(wanted, limit=None)):
+            if task.order_key in chosen:
+                insort(chosen[task.order_key], task, key=lambda each: self._turn(each.id))
+                del chosen[task.order_key][counts[task.order_key] :]
+        return [*(task for task in found if not task.order_key), *chain(*chosen.values())]
 
-        If the action reruns tasks, dependencies come before their dependents, and ordered tasks
-        keep their order. So the caller can change the tasks a few at a time.
+    def ids_in_order(self, tasks: Iterable[Task]) -> Iterator[str]:
+        """Yield the tasks' ids in an order in which the caller may change a few at a time.
+
+        If the action reruns tasks, dependencies come before their dependents.
         """
         needs: dict[str, str] = {}
         ordered_ids = []
         for task in tasks:
             if self.reruns_tasks and task.has_dependencies:
                 needs[task.id] = packed_dependencies(task)
-            elif self.reruns_tasks and task.order_key:
+            elif self._heeds_order and task.order_key:
                 ordered_ids.append(task.id)
             else:
                 yield task.id
-        yield from sorted(ordered_ids, key=sequences.position)
+        yield from sorted(ordered_ids, key=self._turn)
         yield from chain.from_iterable(dependency_levels(needs))
+
+    @property
+    def _heeds_order(self) -> bool:
+        return self.reruns_tasks or self.ends_tasks
+
+    def _turn(self, task_id: str) -> tuple[int, int]:
+        """Return a value that sorts a sequence's tasks in the order in which to change them."""
+        batch_number, task_number = sequences.position(task_id)
+        return (-batch_number, -task_number) if self.ends_tasks else (batch_number, task_number)
 
 
 def _replay(task: Task, facts: Facts, **deadline: Unpack[Deadline]) -> Task:
@@ -87,12 +118,14 @@ ACTIONS: Mapping[str, Action] = {
         transition=transitions.cancel,
         options=("reason",),
         statuses=(TaskStatus.PENDING, TaskStatus.RUNNING),
+        ends_tasks=True,
     ),
     "expire": Action(
         done="expired",
         meaning="Pending tasks never run, as if their deadlines had passed.",
         transition=transitions.mark_expired,
         statuses=(TaskStatus.PENDING,),
+        ends_tasks=True,
     ),
     "run_now": Action(
         done="expedited",
@@ -148,6 +181,5 @@ def bulk_change(
     """Build the `BulkChange` that applies the action `name` with these options."""
     action = action_named(name, options)
     change_class = Replay if name == "replay" else BulkChange
-    return change_class(
-        ledger, partial(action.transition, **options), by, action.wakes_workers, is_dry
-    )
+    transition = partial(action.transition, **options)
+    return change_class(ledger, transition, by, action.wakes_workers, is_dry, action.ends_tasks)

@@ -6,12 +6,13 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from graphlib import CycleError, TopologicalSorter
 from sys import intern
+from typing import TypeGuard
 
 from attrs import define, evolve, field, frozen
 
 from buquet.client.query.selection import Selection
 from buquet.concurrency.fan_out import act_on_each
-from buquet.core import id_runs, keys, transitions
+from buquet.core import id_runs, keys, sequences, transitions
 from buquet.core.model import Batch, Task, TaskStatus
 from buquet.core.texts import count
 from buquet.core.transitions import Facts, Transition
@@ -103,6 +104,8 @@ class BulkChange:
     """Whether workers must notice the changed tasks at once."""
     is_dry: bool = False
     """Whether this is a dry run, which changes nothing."""
+    ends_tasks: bool = False
+    """Whether the transition ends tasks, which lets the next task of a sequence start."""
     results: TaskOrErrorById = field(factory=dict, init=False)
     """The results collected so far, kept here so that they survive a store error. They are never
     reset, so use each instance for only one call."""
@@ -155,12 +158,20 @@ class BulkChange:
     ) -> None:
         done: list[str] = []
 
-        def act(batch_id: str) -> None:
-            self.results.update(self._apply_to_batch(batch_id, batches[batch_id], task_type))
-            done.append(batch_id)
+        def act(batch_ids: Sequence[str]) -> None:
+            failure = None
+            for batch_id in batch_ids:
+                if failure:  # ending these tasks would start those that could not be ended
+                    self.results.update(dict.fromkeys(batches[batch_id] or [batch_id], failure))
+                    continue
+                results = self._apply_to_batch(batch_id, batches[batch_id], task_type)
+                self.results.update(results)
+                done.append(batch_id)
+                failure = next(filter(is_batch_error, results.values()), None)
 
+        groups = sequences.last_first(batches) if self.ends_tasks else [[each] for each in batches]
         try:
-            list(act_on_each(act, list(batches), name="change"))
+            list(act_on_each(act, groups, name="change"))
         except BaseException as error:
             tasks = sum(isinstance(each, Task) for each in self.results.values())
             error.add_note(
@@ -231,6 +242,11 @@ class BulkChange:
         `Replay` overrides this method to add checks that depend on the batch.
         """
         return self.transition
+
+
+def is_batch_error(result: Task | BuquetError) -> TypeGuard[BuquetError]:
+    """Return whether a task is unchanged because its batch could not be read or written."""
+    return isinstance(result, BuquetError) and not isinstance(result, TaskError)
 
 
 def expired_notice(number: int) -> str:
