@@ -22,6 +22,7 @@ from buquet.client.on_commit import (
     MAX_CALLS_IN_ORDER,
     Call,
     DirectCall,
+    Duplicates,
     describe_unstored,
     is_remote,
     names_of,
@@ -72,6 +73,7 @@ class _Commit:
     """The calls of a transaction, without those that were rolled back before the last call."""
 
     steps: list[_Step] = field(factory=list)
+    _duplicates: Duplicates = field(factory=Duplicates)
     _stored_ahead: range = range(0)
     """The positions of the steps that an earlier step's callback has stored."""
 
@@ -87,7 +89,8 @@ class _Commit:
                 end += 1
         self._stored_ahead = range(position + 1, end)
         try:
-            store_calls([step.call for step in self.steps[position:end]], remote_count)
+            calls = [step.call for step in self.steps[position:end]]
+            store_calls(calls, remote_count, self._duplicates)
         except (StoreError, SubmitUnclear) as error:  # Django now drops all later callbacks
             committed = _direct_calls(self.steps[position:committed_count])
             _name_unstored(error, committed, _direct_calls(self.steps[committed_count:]))

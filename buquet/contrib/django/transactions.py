@@ -146,13 +146,12 @@ class _SharedCall:
         rows = self._row_by_database
         is_rolled_back = any(callback.is_rolled_back() for callback in self._callbacks)
         if database in rows and (is_rolled_back or len(rows) > 1):
-            with suppress(Error):  # the data is saved, so the caller must not get an exception
-                rows.pop(database).discard()
+            rows.pop(database).discard()
         if not all(callback.has_run for callback in self._callbacks):
             return
         if rows:
             [row] = rows.values()
-            with suppress(Error):
+            with suppress(Error):  # the data is saved, so the caller must not get an exception
                 row.release_claim()
             row.store()
         else:

@@ -20,6 +20,7 @@ from buquet.client.intake import NewTask
 from buquet.client.on_commit import (
     Call,
     DirectCall,
+    Duplicates,
     describe_unstored,
     is_remote,
     names_of,
@@ -305,7 +306,7 @@ def store_all(calls: list[Call], *, is_committed: bool = False) -> None:
         for immediate in filter(None, dict.fromkeys(call.queue.immediate for call in calls)):
             stack.enter_context(immediate.deferring_runs())
         try:
-            store_calls(calls, sum(map(is_remote, calls)))
+            store_calls(calls, sum(map(is_remote, calls)), Duplicates())
         except (StoreError, SubmitUnclear) as error:
             may_pass = isinstance(error, SubmitUnclear | StoreUnavailable)
             kind = StoreUnavailable if may_pass else StoreError

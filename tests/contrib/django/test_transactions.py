@@ -329,6 +329,27 @@ def test_a_duplicate_is_known_after_the_block(configure):
     assert (second.id, second.is_duplicate) == (first.id, True)
 
 
+@each_way
+def test_equal_unique_calls_of_one_commit_run_once_however_fast_the_worker_is(submit):
+    with transaction.atomic():
+        first = submit(unique=True)
+        transaction.on_commit(make_worker(check=False).drain)
+        second = submit(unique=True)
+    with transaction.atomic():
+        third = submit(unique=True)
+
+    assert first.id == second.id != third.id
+    assert (stored_ids(), row_count()) == (sorted([first.id, third.id]), 0)
+
+
+def test_a_unique_call_that_restores_an_earlier_input_is_not_merged():
+    with transaction.atomic():
+        replacing = thumbnail.using(unique="key", on_conflict="replace")
+        *_, last = [replacing.submit(image_id) for image_id in (1, 2, 1)]
+
+    assert get_queue().get(last.id).input == {"image_id": 1}
+
+
 @pytest.mark.parametrize("key", KEYS, ids=str)
 def test_a_task_with_a_key_has_its_id_although_a_worker_has_forwarded_its_row(key, caplog):
     with transaction.atomic():
