@@ -8,6 +8,7 @@ import pytest
 from buquet import Registry, Worker
 from buquet.cli.commands.doctor import examine_queue
 from buquet.client.imports import is_left_out
+from buquet.client.schedule_sync import sync_schedules
 from buquet.core import keys
 from buquet.testing import FaultyStore
 
@@ -87,6 +88,17 @@ def test_schedule_runs_until_the_last_worker_that_declares_it_is_gone(world, que
     assert future_runs(queue)
     live_for(4, world, new)
     assert not future_runs(queue)
+
+
+def test_a_prune_with_fewer_imports_spares_what_a_live_worker_declares(queue, deploy, caplog):
+    deploy(PERIODIC).heartbeat.beat()
+    small = deploy(PERIODIC, imports=False)._schedules
+
+    report = sync_schedules(queue, small._declarations(), prune=True)
+
+    assert (report.deleted, "report" in queue.schedules) == ([], True)
+    assert "a running worker declares them: report" in caplog.text
+    assert "no longer declared" not in f"{caplog.text} {list(examine_queue(queue))}"
 
 
 def test_second_burst_stops_a_schedule_however_rarely_cron_starts_it(world, queue, deploy):
