@@ -1,4 +1,4 @@
-"""Decides which of a schedule's stored runs were missed, because nothing ran when they were due."""
+"""Decides which of a schedule's stored runs were missed, because its workers were down."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from itertools import takewhile
 
 from buquet.core.model import Task, TaskStatus
 from buquet.core.records import QUEUE_PAUSE_PREFIX, Control, pauses_that_apply
-from buquet.core.schedule import Schedule
+from buquet.core.schedule import CatchUp, Schedule
 
 
 def overrun(schedule: Schedule, now: datetime) -> timedelta | None:
@@ -32,6 +32,27 @@ def missed_runs(
     if late_by is None or late_by < ahead - usual_ahead:
         return []
     return list(takewhile(lambda due: due > last_run.created_at, schedule.planned_last()))
+
+
+def unserved_runs(schedule: Schedule, now: datetime, tolerated: timedelta) -> list[datetime]:
+    """Return the due times of the runs to skip, now that a worker serves the schedule again.
+
+    Other workers or sweepers have kept storing them. A short gap may be a restart, or lie between
+    two bursts, and a single late run is no pile.
+    """
+    since = schedule.unserved_since
+    if since is None or now - since <= tolerated:
+        return []
+
+    def may_start(due: datetime) -> bool:
+        deadline = schedule.deadline(due)
+        return due > since and (deadline is None or deadline > now)
+
+    piled = list(takewhile(may_start, schedule.back_from(now)))
+    stored = [due for due in piled if due <= schedule.planned_until]
+    if schedule.catch_up is CatchUp.NONE and len(piled) > 1:
+        return stored
+    return [due for due in stored if due != piled[0]]
 
 
 def may_be_paused(schedule: Schedule, control: Control) -> bool:

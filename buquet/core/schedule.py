@@ -43,7 +43,7 @@ _SCHEDULE_NAME = re.compile(r"(?! )[A-Za-z0-9._: -]{1,128}(?<! )")
 
 
 class CatchUp(StrEnum):
-    """Which missed runs to make up for after a period in which no worker or sweeper ran."""
+    """Which missed runs to make up for after a period in which no worker could run them."""
 
     LATEST = "latest"
     """Make up for only the latest missed run."""
@@ -143,6 +143,8 @@ class Schedule:
     cancelled."""
     planned_until: datetime
     """The time up to which the schedule's runs have been created as tasks."""
+    unserved_since: datetime | None = field(default=None, repr=False)
+    """Since when runs have been created although no live worker could run them."""
     withdrawn: tuple[str, ...] = field(default=(), repr=False)
     """The batch ids of the runs that must still be cancelled, because they were created before the
     schedule last changed."""
@@ -199,11 +201,11 @@ class Schedule:
     def is_like(self, other: Schedule) -> bool:
         """Return whether two schedules have the same definition.
 
-        Their bookkeeping is ignored: `changed_at`, `planned_until`, `withdrawn` and `removal`.
+        Their bookkeeping is ignored, such as `changed_at` and `planned_until`.
         """
         if self.is_removed != other.is_removed:
             return False
-        progress = ("changed_at", "planned_until", "withdrawn", "removal")
+        progress = ("changed_at", "planned_until", "withdrawn", "removal", "unserved_since")
         return self == evolve(other, **{name: getattr(self, name) for name in progress})
 
     @property

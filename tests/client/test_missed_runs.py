@@ -5,6 +5,7 @@ from datetime import timedelta
 import pytest
 
 from buquet.core import keys
+from buquet.events.hooks import HookCallers
 from buquet.testing import Crash, FaultyStore
 from buquet.testing.clock import START
 
@@ -45,6 +46,57 @@ def test_runs_that_waited_in_a_busy_queue_before_downtime_are_kept(world, queue)
     queue.schedules.plan()
 
     assert due_seconds(queue) == [*range(10, 301, 10), 900]
+
+
+def sweep_for(minutes, world, *runs):
+    for _ in range(minutes):
+        world.clock.advance(minutes=1)
+        for run in runs:
+            run.heartbeat.beat()
+        world.queue().schedules.plan()
+
+
+def live_worker(world):
+    run = world.worker()._new_run(burst=False)
+    run._stop_sweeps.set()  # or a late heartbeat would plan in another thread
+    run.heartbeat.beat()
+    run._queue.hooks.workers["started"] = HookCallers(lambda: None)
+    run._try_to_plan()
+    return run
+
+
+@pytest.mark.parametrize(
+    ("catch_up", "expected"), [("latest", [600]), ("none", []), ("all", list(range(90, 601, 30)))]
+)
+@pytest.mark.parametrize("is_changed", [False, True], ids=["restart", "deploy"])
+def test_catch_up_applies_although_sweeps_went_on_without_a_worker(
+    world, queue, catch_up, expected, is_changed
+):
+    save(queue, every=30, catch_up=catch_up)
+    sweep_for(10, world)
+
+    if is_changed:
+        save(queue, every=30, catch_up=catch_up, max_retries=9)
+    live_worker(world)
+
+    assert due_seconds(queue) == [30, 60, *expected]  # the first sweep has noticed the downtime
+
+
+@pytest.mark.parametrize("case", ["busy", "bursts", "paused", "single"])
+def test_late_runs_are_kept_unless_they_piled_up_for_lack_of_a_worker(world, queue, case):
+    every = 400 if case == "single" else 30
+    save(queue, every=every, catch_up="none")
+    if case == "paused":
+        queue.pause("ok")
+    for _ in range(6):
+        run = live_worker(world) if case in ("busy", "bursts") else None
+        if case == "bursts":
+            queue.ledger.workers.forget(run._settings.id)
+        sweep_for(2, world, *[run] * (case == "busy"))
+
+    live_worker(world)
+
+    assert due_seconds(queue) == list(range(every, 721, every))
 
 
 @pytest.mark.parametrize("pause", [{}, {"task_type": "ok"}, {"queue_name": "default"}], ids=str)

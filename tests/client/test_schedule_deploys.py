@@ -237,5 +237,6 @@ def test_a_frequent_schedule_keeps_its_pace_in_another_zone():
         queue.schedules.save("s", "ok", cron="0 * * * *", timezone=zone)
         world.clock.advance(hours=1)
         queue.schedules.plan()
+        world.worker().drain()
 
-    assert len(list(queue.list("pending"))) == 12
+    assert len(world.runs) == 12

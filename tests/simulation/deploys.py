@@ -157,9 +157,9 @@ def _downtime(chance):
     return Plan(0, (_worker("declares", 0.0, chance.uniform(50, 150)), *after), (death,))
 
 
-def _backlog(chance):
-    """Runs pile up while only a sweeper runs, and then it stops too. They must not be skipped."""
-    sweeper = evolve(_sweeper(), dies=chance.uniform(300, 400))
+def _only_sweeps(chance):
+    """Runs pile up while only a sweeper runs, which may then stop too."""
+    sweeper = evolve(_sweeper(), dies=chance.choice([None, chance.uniform(300, 400)]))
     return Plan(0, (_worker("declares", 0.0, 20.0), sweeper, _worker("declares", 800.0)))
 
 
@@ -176,7 +176,7 @@ SCENES = (
     _takeover,
     _rolling_removal,
     _downtime,
-    _backlog,
+    _only_sweeps,
 )
 
 
@@ -221,35 +221,34 @@ class RemovalRules(Rules):
 
 @define
 class DowntimeRules(Rules):
-    """A stored run is skipped if, and only if, it fell due while nothing was running."""
+    """A stored run is skipped if, and only if, it fell due while no worker was running."""
 
     server: Witness
-    _planned_at: list[float] = field(factory=list)
+    plan: Plan
+    _alive_at: list[float] = field(factory=list)
 
-    def see_write(self, key, body):
-        if key == keys.schedule_key(NAME):
-            self._planned_at.append(_seconds(self.server.now()))
+    def see_heartbeat(self, _record):
+        self._alive_at.append(_seconds(self.server.now()))
 
     def see_task(self, old, new):
         if old is None or new.history[0].by != f"schedule {NAME}":
             return
         due, now = _seconds(new.scheduled_for), _seconds(self.server.now())
-        # Other planners may have come back a moment ago.
-        since = max((at for at in self._planned_at if at < now - 60), default=0)
+        # The workers may have come back a moment ago.
+        since = max((at for at in self._alive_at if at < now - 60), default=0)
         revision = new.history[-1]
         if "missed" in revision.details.get("reason", ""):
             self.server.counts["skipped runs"] += 1
             if due < since - 60:
                 raise Violation(f"downtime: the run at {due:.0f} s was skipped, but not missed")
-        elif revision.event == "claimed" and old.version == 1:
+        elif revision.event == "claimed" and old.version == 1 and now < ENDS:  # drains don't plan
             was_stored_ahead = _seconds(new.created_at) < due
             has_run_out = since < ENDS - 240  # near its end, a schedule is planned for good
-            if (
-                was_stored_ahead
-                and has_run_out
-                and now - since > 300
-                and since + 10 < due < now - 120
-            ):
+            # A sweeper notices that the workers are gone only after their lease and an interval.
+            has_sweeper = any(each.kind == "sweeper" for each in self.plan.actors)
+            noticed_at = since + (140 if has_sweeper else 10)
+            is_missed = now - since > 300 and noticed_at < due < now - 120
+            if was_stored_ahead and has_run_out and is_missed:
                 raise Violation(f"downtime: the missed run at {due:.0f} s has started")
 
 

@@ -248,7 +248,7 @@ class _World:
             resuming.ResumeRules(self.server, self.plan),
             recovery.RecoveryRules(self.server, self.plan),
             deploys.RemovalRules(self.server, self.plan),
-            deploys.DowntimeRules(self.server),
+            deploys.DowntimeRules(self.server, self.plan),
         ]
         if self.plan.store != "sqlite":
             self.server.rules.append(journaling.JournalRules(self.server))

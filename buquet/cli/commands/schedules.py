@@ -227,7 +227,8 @@ def _sync_and_report(
 
 def _as_json(schedule: Schedule, now: datetime) -> dict[str, Any]:
     following = schedule.next_run(now)
-    stored = fields_as_json(schedule, "withdrawn", "input_defaults", "open_options", "removal")
+    internal = "withdrawn", "input_defaults", "open_options", "removal", "unserved_since"
+    stored = fields_as_json(schedule, *internal)
     next_run = rfc3339(following) if following else None
     return stored | {"is_removed": schedule.is_removed, "next_run": next_run}
 

@@ -73,9 +73,7 @@ add(
 )
 
 
-@wrap("downtime", "runs that waited before the downtime are skipped", "core.downtime.missed_runs")
-def _(missed_runs, schedule, *rest):
-    return missed_runs(schedule, *rest) and list(schedule.planned_last())
+add("downtime", "runs pile up while only sweeps go on", f"{PLANNER}._skip_unserved_runs", skip)
 
 
 @wrap("downtime", "a plan is recorded before runs are skipped", f"{PLANNER}._skip_missed_runs")
