@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
-from itertools import islice
+from itertools import chain, islice
 from typing import Any
 
 from attrs import evolve
@@ -16,6 +16,7 @@ from buquet.core import texts
 from buquet.core.model import Task, TaskStatus
 from buquet.core.times import parse_duration, rfc3339
 from buquet.dashboard import filters, widgets
+from buquet.dashboard.counted import Counted, read_tasks
 from buquet.dashboard.markup import Markup, markup, tag
 from buquet.dashboard.page import Page, Parameters, Redirect, first_value
 from buquet.dashboard.widgets import View, action_label, button, hidden_field, short_id, warning
@@ -32,11 +33,10 @@ MAX_REQUESTS_FOR_COUNT = 300
 """How many store requests a confirmation page may make to count its tasks."""
 
 MODIFIED_TIME_TOLERANCE = timedelta(seconds=1)
-"""The allowance for clock differences when a bulk change leaves out the tasks that changed after
-its confirmation page was shown."""
+"""The allowance for clock differences when a bulk change leaves out the uncounted tasks that
+changed after its confirmation page was shown."""
 
-ARCHIVE_NOTE = "The originals are archived, which removes them from this list."
-
+ARCHIVE_NOTE = "The originals are archived, and link to their copies."
 
 MAX_ERRORS_SHOWN = 20
 
@@ -66,8 +66,9 @@ class ChangeRequest:
         if self._ids == ():
             raise InvalidOptions("No tasks are selected. Go back, and select some.")
         self._is_from_task_page = "which" not in form
-        self._archives = self._action.makes_copies and is_all
-        """Whether the originals are archived, so that a repeat continues with the other tasks."""
+        self._counted = Counted.parse(first_value(form, "counted"))
+        self._has_uncounted = is_all and "all_counted" not in form
+        """Whether there may be more matches than the confirmation page has counted."""
         self._expired_count = 0
         """How many overdue tasks the change has expired as a side effect."""
         self._selection = self._build_selection(now)
@@ -76,15 +77,11 @@ class ChangeRequest:
         view = self._view
         action = self._action
         selection = filters.selection(view, self._filters, self._asked_at, action.default_statuses)
-        if action.selects_only_not_yet_due:
-            selection = evolve(selection, due_after=now)
-        # Leave out tasks that have changed since the confirmation page was shown.
-        latest = min(self._asked_at, now) + MODIFIED_TIME_TOLERANCE
-        return evolve(selection, until=min(selection.until or latest, latest))
+        return evolve(selection, due_after=now) if action.selects_only_not_yet_due else selection
 
     def confirmation(self) -> Page:
         """Return the page that asks to confirm the change."""
-        number = texts.count(len(self._ids), "task") if self._ids else self._task_count_text()
+        number = self._count()
         back = self._view.link_to_list("Back", **self._filters)
         if number == texts.count(0, "task"):
             title = f"No tasks to {action_label(self._name).lower()}"
@@ -101,16 +98,20 @@ class ChangeRequest:
             back,
             to="change",
         )
-        archive_note = tag.p(ARCHIVE_NOTE) if self._archives else None
+        archive_note = tag.p(ARCHIVE_NOTE) if self._action.makes_copies else None
         body = markup(tag.p(self._action.meaning), archive_note, self._describe_tasks(), form)
         return Page(title=f"{label}?", body=body)
 
-    def _task_count_text(self) -> str:
-        """Return the number of matching tasks as text, or a lower bound if there are many."""
+    def _count(self) -> str:
+        """Note the tasks to change. Return their number, or a lower bound if there are many."""
+        if self._ids:
+            self._counted = Counted.of(read_tasks(self._view.queue, self._ids))
+            return texts.count(len(self._ids), "task")
         search = self._view.queue.inspector.tasks(self._selection, MAX_REQUESTS_FOR_COUNT)
-        number = sum(1 for _ in islice(search, MAX_TASKS_COUNTED))
-        is_all = number < MAX_TASKS_COUNTED and not search.is_truncated
-        return texts.count(number, "task") if is_all else f"{number:,} tasks or more"
+        self._counted = Counted.of(islice(search, MAX_TASKS_COUNTED))
+        number = len(self._counted.versions)
+        self._has_uncounted = number == MAX_TASKS_COUNTED or search.is_truncated
+        return f"{number:,} tasks or more" if self._has_uncounted else texts.count(number, "task")
 
     def _describe_tasks(self) -> Markup:
         if self._ids is not None:
@@ -120,11 +121,13 @@ class ChangeRequest:
         listed = widgets.definition_list(named | {"Status": statuses})
         return markup(listed, warning(self._selection.notice))
 
-    def _hidden_fields(self, ids: Sequence[str] | None) -> Markup:
+    def _hidden_fields(self, ids: Sequence[str] | None, done: Collection[str] = ()) -> Markup:
         """Return the hidden form fields that select the tasks: `ids`, or else the filters."""
         return markup(
             hidden_field("which", "selected" if ids else "all"),
             hidden_field("asked_at", rfc3339(self._asked_at)),
+            hidden_field("counted", self._counted.as_text(without=done)),
+            None if ids or self._has_uncounted else hidden_field("all_counted", "on"),
             (hidden_field("id", each) for each in ids or ()),
             (hidden_field(name, text) for name, text in self._filters.items()),
         )
@@ -146,25 +149,47 @@ class ChangeRequest:
         return Redirect(self._view.link("tasks", task_id))
 
     def _apply_in_chunks(self) -> Page:
-        queue = self._view.queue
-        end = queue.store.clock.monotonic() + MAX_BULK_CHANGE_SECONDS
-        ids = iter(self._ids or self._action.ids_in_order(queue.inspector.tasks(self._selection)))
+        clock = self._view.queue.store.clock
+        end = clock.monotonic() + MAX_BULK_CHANGE_SECONDS
+        selection = None if self._ids else self._selection
+        counted, errors = self._counted.check(self._view.queue, self._action, selection)
+        done = set(errors)
+        ids = self._ids_to_change(counted)
         changed: list[Task] = []
-        errors: dict[str, BuquetError] = {}
         while chunk := list(islice(ids, TASKS_PER_CHUNK)):
             report = self._apply_to(chunk)
             changed += report.changed
             errors |= report.errors
-            has_failed = any(isinstance(each, StoreError) for each in report.errors.values())
-            if has_failed or queue.store.clock.monotonic() >= end:
-                untried = tuple(ids) if self._ids else None
-                if len(chunk) == TASKS_PER_CHUNK and untried != ():
-                    return self._result_page(changed, errors, self._continue_form(untried))
+            failed = {key for key, error in report.errors.items() if isinstance(error, StoreError)}
+            done |= set(chunk) - failed
+            if failed or clock.monotonic() >= end:
+                left = tuple(each for each in self._ids if each not in done) if self._ids else None
+                if len(chunk) == TASKS_PER_CHUNK and left != ():
+                    return self._result_page(changed, errors, self._continue_form(left, done))
                 break
         return self._result_page(changed, errors)
 
+    def _ids_to_change(self, counted: Sequence[Task]) -> Iterator[str]:
+        """Iterate over the ids of the counted tasks, and of any others that were asked for."""
+        known = self._counted.versions
+        if self._ids:
+            others = (task_id for task_id in self._ids if task_id not in known)
+            return chain(self._action.ids_in_order(counted), others)
+        return self._action.ids_in_order(chain(counted, self._uncounted_matches()))
+
+    def _uncounted_matches(self) -> Iterator[Task]:
+        if not self._has_uncounted:
+            return
+        queue = self._view.queue
+        # Leave out tasks that have changed since the confirmation page was shown.
+        latest = min(self._asked_at, queue.now()) + MODIFIED_TIME_TOLERANCE
+        unchanged = evolve(self._selection, until=min(self._selection.until or latest, latest))
+        found = queue.inspector.tasks(unchanged)
+        yield from (task for task in found if task.id not in self._counted.versions)
+
     def _apply_to(self, ids: Sequence[str]) -> ChangeReport:
-        offered = {**self._deadline, "archive": self._archives, "dependents": self._with_dependents}
+        # Archiving an original keeps a repeated request from making a second copy.
+        offered = {**self._deadline, "archive": True, "dependents": self._with_dependents}
         options: Any = {name: offered[name] for name in offered if name in self._action.options}
         by = self._view.request.viewer.name
         queue = self._view.queue
@@ -175,10 +200,10 @@ class ChangeRequest:
         self._expired_count += len(expired_ids)
         return report
 
-    def _continue_form(self, untried: Sequence[str] | None) -> Markup | None:
+    def _continue_form(self, left: Sequence[str] | None, done: Collection[str]) -> Markup | None:
         return self._view.form(
             tag.p("There may be more tasks to change."),
-            self._hidden_fields(untried),
+            self._hidden_fields(left, done),
             hidden_field("ttl", self._ttl) if self._ttl else None,
             hidden_field("dependents", "on") if self._with_dependents else None,
             button("Continue", name="do", value=self._name),

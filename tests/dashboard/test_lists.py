@@ -181,21 +181,53 @@ def test_old_confirmation_skips_tasks_that_match_only_later(
     assert [queue.get(each).status for each in (old, young)] == ["cancelled", "pending"]
 
 
-def test_confirmation_skips_tasks_submitted_or_started_since(
+def test_confirmation_skips_tasks_submitted_or_no_longer_matching(
     browser: Browser, queue: Queue, clock: FakeClock
 ) -> None:
     seen, runs = (queue.submit("mail").id for _ in range(2))
-    asked = browser.open("/queue/change?which=all&do=cancel&type=mail")
+    asked = browser.open("/queue/change?which=all&do=cancel&type=mail&status=pending")
     clock.advance(minutes=1)
     later = queue.submit("mail").id
     claim_task(queue, runs)
 
-    assert "1 task cancelled" in browser.post("/queue/change", fields(asked)).text
+    text = browser.post("/queue/change", fields(asked)).text
+    assert "1 task cancelled" in text
+    assert f"{runs}' is running, so it cannot be changed. It no longer matches your filters" in text
     assert [queue.get(each).status for each in (seen, later, runs)] == [
         "cancelled",
         "pending",
         "running",
     ]
+
+
+@pytest.mark.parametrize("most_counted", [2, 1000])
+def test_tasks_that_changed_during_the_confirmation_are_cancelled_if_they_still_match(
+    browser, queue, clock, monkeypatch, most_counted
+):
+    monkeypatch.setattr(changes, "MAX_TASKS_COUNTED", most_counted)
+    ids = []
+    for _ in range(3):
+        ids.append(queue.submit("mail", delay=3600).id)
+        clock.advance(1)
+    asked = browser.open("/queue/change?which=all&do=cancel")
+    clock.advance(minutes=1)
+    queue.run_now(ids[-1])
+
+    assert "3 tasks cancelled" in browser.post("/queue/change", fields(asked)).text
+
+
+@pytest.mark.parametrize("action", ["resubmit", "replay"])
+@pytest.mark.parametrize("which", ["all", "selected"])
+def test_reloading_a_result_page_changes_nothing(browser, queue, action, which):
+    [task_id] = fail_tasks(queue, 1)
+    form = fields(browser.open(f"/queue/change?which={which}&do={action}&id={task_id}"))
+    browser.post("/queue/change", form)
+    queue.cancel_many(status="pending")
+
+    text = browser.post("/queue/change", form).text
+
+    assert "since you were asked to confirm" in text
+    assert not list(queue.list("pending"))
 
 
 def test_only_changes_that_can_be_made_are_offered(browser: Browser, queue: Queue) -> None:

@@ -31,6 +31,8 @@ class Action:
 
     done: str
     """The past participle for reports, such as `replayed`."""
+    event: str = Factory(lambda self: self.done, takes_self=True)
+    """The event that the action adds to a task's history."""
     meaning: str
     """A sentence that explains the action to operators."""
     transition: Callable[..., Task]
@@ -129,6 +131,7 @@ ACTIONS: Mapping[str, Action] = {
     ),
     "run_now": Action(
         done="expedited",
+        event="brought forward",
         meaning="Tasks that are scheduled or wait for a retry become due now.",
         transition=transitions.run_now,
         statuses=(TaskStatus.PENDING,),
@@ -146,6 +149,7 @@ ACTIONS: Mapping[str, Action] = {
     ),
     "resubmit": Action(
         done="resubmitted",
+        event="archived",
         meaning="Copies run, as new tasks.",
         transition=require_ended,
         options=(*CommonOptions.__annotations__, "archive"),
