@@ -51,7 +51,7 @@ def check_recovery(queue, delete_queue, caplog):
 def test_postgres_table_is_lost(postgres, statement, caplog):
     url = postgres.create_database()
     with connect(url) as queue:
-        check_recovery(queue, lambda: postgres.run(url, f"{statement} buquet"), caplog)
+        check_recovery(queue, lambda: postgres.run(url, f"{statement} buquet_queue.buquet"), caplog)
 
 
 def test_sqlite_table_is_dropped(sqlite_queue, caplog):

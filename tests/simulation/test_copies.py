@@ -35,6 +35,7 @@ def objects_before_the_index(patch):
     def objects_first(self, prefix):
         if prefix == keys.READY:
             early[id(self)] = list(list_both(self, keys.BATCHES))
+            self._source.clock.sleep(3)  # few batches get their objects within one request
         return early.pop(id(self)) if prefix == keys.BATCHES else list_both(self, prefix)
 
     early = {}
@@ -100,5 +101,11 @@ def url_tells_the_queue(patch):
 def test_a_planted_fault_is_found(plant, family, message, monkeypatch):
     plant(monkeypatch)
 
-    with pytest.raises(Violation, match=message):
-        [run_copies(seed, family) for seed in range(100)]
+    def violation(seed):
+        try:
+            run_copies(seed, family)
+        except Violation as error:
+            return str(error)
+        return ""
+
+    assert any(message in violation(seed) for seed in range(100))  # it may break other rules too

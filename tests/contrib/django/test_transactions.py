@@ -161,7 +161,7 @@ def test_a_rollback_of_the_transaction_or_a_savepoint_discards_a_task(submit):
 def test_a_rollback_to_a_savepoint_outside_atomic_discards_a_task(submit, surround, caplog):
     with surround(), transaction.atomic():
         first = submit()
-        savepoint = transaction.savepoint()
+        savepoint = connection.savepoint()
         submit()
         transaction.savepoint_rollback(savepoint)
         last = submit()

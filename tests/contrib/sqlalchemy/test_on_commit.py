@@ -437,9 +437,11 @@ def test_a_worker_leaves_the_end_of_a_session_to_the_app(sqlite):
     with app.app_context():
         buquet.queue.submit_many([note.prepare()] * 3)
     buquet.worker(app, threads=1).run(burst=True)
+    unsaved = len(session.new)
+    session.remove()  # or a later test's submit would wait for its writes
 
     assert seen == [seen[0]] * 3
-    assert len(session.new) == 1
+    assert unsaved == 1
 
 
 def test_a_task_that_only_reads_expires_no_row_of_its_caller(site):
