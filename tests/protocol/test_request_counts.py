@@ -468,7 +468,8 @@ def test_planning_takes_two_puts_a_run_and_one_for_the_schedule(meter: Meter) ->
     with meter.counting() as counted:
         assert meter.queue.schedules.plan(timedelta(hours=5)) == 5
 
-    assert counted == {"get": 2, "list": 1, "put": 2 * 5 + 1}  # it was saved a moment ago
+    # It lists the schedules and the workers. The schedule was saved a moment ago.
+    assert counted == {"get": 2, "list": 2, "put": 2 * 5 + 1}
 
 
 def test_pausing_and_resuming_take_a_get_and_a_put_each(meter: Meter) -> None:

@@ -90,7 +90,7 @@ class _Commit:
         self._stored_ahead = range(position + 1, end)
         try:
             calls = [step.call for step in self.steps[position:end]]
-            store_calls(calls, remote_count, self._duplicates)
+            store_calls(self._duplicates.merged(calls), remote_count)
         except (StoreError, SubmitUnclear) as error:  # Django now drops all later callbacks
             committed = _direct_calls(self.steps[position:committed_count])
             _name_unstored(error, committed, _direct_calls(self.steps[committed_count:]))

@@ -306,7 +306,7 @@ def store_all(calls: list[Call], *, is_committed: bool = False) -> None:
         for immediate in filter(None, dict.fromkeys(call.queue.immediate for call in calls)):
             stack.enter_context(immediate.deferring_runs())
         try:
-            store_calls(calls, sum(map(is_remote, calls)), Duplicates())
+            store_calls(Duplicates().merged(calls), sum(map(is_remote, calls)))
         except (StoreError, SubmitUnclear) as error:
             may_pass = isinstance(error, SubmitUnclear | StoreUnavailable)
             kind = StoreUnavailable if may_pass else StoreError
