@@ -98,7 +98,7 @@ def test_a_task_is_found_and_changed_in_every_way(site: Site, queue: Queue) -> N
     assert press("Cancel") == "cancelled"
     assert press("Replay") == "pending"
     assert press("Expire") == "expired"
-    assert press("Resubmit") == "expired"
+    assert press("Resubmit") == "archived"
     assert queue.get(site.path.rpartition("/")[2]).input == {"to": "51@example.org"}
 
 
