@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from celery import schedules
@@ -10,6 +11,7 @@ from celery.app.trace import task_has_custom
 from celery.beat import BeatLazyFunc
 from kombu.exceptions import EncodeError
 
+from buquet.client.registry import Registry
 from buquet.client.schedules import Periodic
 from buquet.clock import EPOCH
 from buquet.contrib.celery import routing
@@ -17,6 +19,7 @@ from buquet.contrib.celery.attempt import Attempt, running
 from buquet.contrib.celery.backend import Backend
 from buquet.contrib.celery.encoding import encode, valid_name
 from buquet.errors import ConfigurationError, HandlerOutdated
+from buquet.handlers.handler import Handler
 from buquet.worker import TaskContext
 
 _CLEANUP = "celery.backend_cleanup"
@@ -43,6 +46,20 @@ def entries(app: Any) -> dict[str, Any]:
     cleanup = {"task": _CLEANUP, "schedule": schedules.crontab("0", "4")}
     defaults = {_CLEANUP: cleanup} if needs_cleanup and app.conf.result_expires else {}
     return defaults | dict(app.conf.beat_schedule)
+
+
+def declare(app: Any, registry: Registry) -> None:
+    """Add what the app's `beat_schedule` needs to its registry."""
+    registry.schedules = {}
+    for name, entry in entries(app).items():
+        schedule = schedule_of(app, name, entry)
+        registry.schedules[schedule.name] = schedule
+        queue_name = route_of(app, entry)["queue"].name
+        if schedule.task_type == sender_type(queue_name):
+            send = partial(send_entry, app)
+            options = {"queue_name": queue_name, "ttl": None}
+            handler = Handler(schedule.task_type, send, options, hooks=registry._task_hooks)  # noqa: SLF001
+            registry.handlers.setdefault(schedule.task_type, handler)
 
 
 def sender_type(queue_name: str) -> str:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import signal
-import socket
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -20,8 +19,9 @@ from buquet.concurrency.shield import shielded
 from buquet.contrib.celery import chords, failures, records
 from buquet.contrib.celery.attempt import Attempt, running
 from buquet.contrib.celery.backend import Backend
-from buquet.contrib.celery.encoding import decode, encode
+from buquet.contrib.celery.encoding import encode
 from buquet.contrib.celery.failures import CHORD_JOIN
+from buquet.contrib.celery.request_fields import HOSTNAME, request_of
 from buquet.core.model import Task
 from buquet.core.texts import count
 from buquet.errors import (
@@ -37,8 +37,6 @@ from buquet.worker.worker import in_isolated_child
 
 CRASH_RETRIES = 3
 """How many times a task runs again because its worker was killed."""
-
-HOSTNAME = f"celery@{socket.gethostname()}"
 
 
 @frozen(eq=False)
@@ -68,34 +66,6 @@ class TaskRunner:
         state, error = _trace(function, request, kwargs)
         _raise_unless_completed(attempt, function, state, error)
         return attempt.meta
-
-
-def request_of(function: Any, task: Task) -> dict[str, Any]:
-    """Return the fields of `self.request`. A schedule's run has none of them stored."""
-    call = decode(task.input or {})
-    stored = call.get("request", {})
-    celery_id = str(stored.get("id") or task.headers.get(records.ID_HEADER, task.id))
-    properties = stored.get("properties", {})
-    delivery = {
-        "exchange": "",
-        "routing_key": (task.input or {}).get("queue"),
-        "priority": properties.get("priority"),
-        "redelivered": bool(failures.kill_count(task) or task.reschedule_count),
-    }
-    return {
-        "root_id": celery_id,
-        **stored,
-        "id": celery_id,
-        "task": function.name,
-        "args": call.get("args", []),
-        "kwargs": call.get("kwargs", {}),
-        "retries": stored.get("retries", 0) + failures.retry_count(task),
-        "expires": task.expires_at and task.expires_at.isoformat(),
-        "hostname": HOSTNAME,
-        "correlation_id": celery_id,
-        "delivery_info": delivery,
-        "properties": {"correlation_id": celery_id, **properties},
-    }
 
 
 def _trace(function: Any, request: dict[str, Any], kwargs: Any) -> tuple[str, Any]:

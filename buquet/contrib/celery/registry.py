@@ -13,6 +13,7 @@ from celery.utils.time import rate
 from buquet.client.registry import Registry
 from buquet.contrib.celery import beat, execution, routing, startup
 from buquet.contrib.celery.encoding import valid_name
+from buquet.contrib.celery.request_fields import HOSTNAME
 from buquet.core.calls import type_in_queue
 from buquet.core.model import Task, cached
 from buquet.errors import ConfigurationError, RetryableError
@@ -68,18 +69,9 @@ class CeleryRegistry(Registry):
         """Import the app's tasks as Celery's worker does, and declare them with their schedules."""
         app = self._app
         app.loader.init_worker()
-        trace.setup_worker_optimizations(app, execution.HOSTNAME)
+        trace.setup_worker_optimizations(app, HOSTNAME)
         self.declare_all()
-        self.schedules = {}
-        for name, entry in beat.entries(app).items():
-            schedule = beat.schedule_of(app, name, entry)
-            self.schedules[schedule.name] = schedule
-            queue_name = beat.route_of(app, entry)["queue"].name
-            if schedule.task_type == beat.sender_type(queue_name):
-                send = partial(beat.send_entry, app)
-                options = {"queue_name": queue_name, "ttl": None}
-                handler = Handler(schedule.task_type, send, options, hooks=self._task_hooks)
-                self.handlers.setdefault(schedule.task_type, handler)
+        beat.declare(app, self)
         self._add_named_queues(app.amqp.queues)  # routing the tasks has added their queues
 
     def _add_named_queues(self, names: Collection[str]) -> None:

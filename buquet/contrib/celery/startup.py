@@ -15,7 +15,7 @@ from celery.app.defaults import DEFAULTS
 
 from buquet.contrib.celery import beat
 from buquet.contrib.celery.backend import Backend
-from buquet.contrib.celery.execution import HOSTNAME
+from buquet.contrib.celery.request_fields import HOSTNAME
 from buquet.events.hooks import submit_scope
 from buquet.worker.worker import in_isolated_child
 
