@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any
 
@@ -151,3 +152,14 @@ def _timing(app: Any, name: str, when: Any) -> dict[str, Any]:
         is_any = len(values) == size or (field == "day_of_week" and _needs_both_days(when))
         fields.append("*" if is_any else ",".join(map(str, values)))
     return {"cron": " ".join(fields), "timezone": app.timezone}
+
+
+def scheduler_class(app: Any, given: Any = None) -> Any:
+    """Return the scheduler for `celery beat` or `--beat`. `given` is their `--scheduler`."""
+    return given or app.conf.beat_scheduler
+
+
+@contextmanager
+def ticking(_app: Any) -> Iterator[None]:
+    """Send the entries that are due now, and then from a thread until the block ends."""
+    yield

@@ -62,3 +62,8 @@ def valid_name(name: str) -> str:
         return name
     # The digest keeps names apart that differ only in the removed characters.
     return f"{allowed}-{hashlib.sha256(ascii(name).encode()).hexdigest()[:6]}"
+
+
+def serializer_of(call: dict[str, Any] | None) -> str:
+    """Return the name of the serializer with which a stored call was sent."""
+    return str((call or {}).get("serializer", "json"))

@@ -10,6 +10,7 @@ from typing import Any
 
 from kombu.common import Broadcast
 
+from buquet.contrib.celery.encoding import valid_name
 from buquet.contrib.celery.execution import CRASH_RETRIES
 from buquet.core.retry import RetryPolicy
 from buquet.errors import ConfigurationError
@@ -87,3 +88,8 @@ def _warn_of_priority_order() -> None:
         "On buquet, a higher priority runs first, as on RabbitMQ. If you come from Redis, where 0 "
         "runs first, reverse your priorities. Set task_queue_max_priority to silence this warning."
     )
+
+
+def stored_name(queue_name: str) -> str:
+    """Return buquet's name for one of Celery's queues, which may have any character."""
+    return valid_name(queue_name)
