@@ -38,6 +38,9 @@ STORE_UNUSABLE = 5
 TOO_MANY_STUCK_THREADS = 6
 BURST_LEFT_TASKS = 7
 """The exit code of `worker --burst` if tasks remain that are due later."""
+NOT_NEEDED = 78
+"""The exit code by which a worker process tells its supervisor that another one forks a pool of
+processes, which does its share too."""
 RESTART_REQUESTED = 79
 """The exit code by which a worker process asks its supervisor to replace it at once, after a source
 change, `--max-tasks` or `--max-memory`."""

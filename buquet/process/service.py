@@ -34,6 +34,7 @@ class WorkerOverrides(TypedDict, total=False):
     prune_after: timedelta
     queue_names: tuple[str, ...]
     task_types: tuple[str, ...]
+    pool_size: int
     max_tasks: int
     max_memory: int
     max_time: timedelta
@@ -69,6 +70,8 @@ class Service:
     def for_process(self, number: int) -> Service:
         """Return the service for the n-th supervised process."""
         settings = self.settings.copy()
+        if self.processes:  # a higher number is the twin of another process
+            settings["pool_size"] = 0 if 1 < number <= self.processes else self.processes
         if "health_file" in settings:
             settings["health_file"] = process_health_file(settings["health_file"], number)
         return evolve(self, settings=settings, processes=None, metrics_port=None, as_json=False)

@@ -107,6 +107,8 @@ class SupervisedProcess:
     failures: int = 0
     """How many times in a row this process has died early, or could not be started."""
     is_lingering: bool = False
+    is_needed: bool = True
+    """False if another process has a pool that does this one's share."""
     twin: SupervisedProcess | None = None
     """The slot that takes over while this slot's process lingers, and the other way round."""
 
@@ -259,9 +261,11 @@ class Supervisor:
         if not path:
             return
         files = {slot: health.process_health_file(path, slot.number) for slot in self._slots}
-        for slot in self._slots:
-            if slot.is_finished and slot.twin:  # the file of a vacant slot would fail the probe
+        for slot in self._slots:  # the file of a vacant slot would fail the probe
+            if slot.is_finished and slot.twin:
                 health.copy_oldest_mtime(files[slot], [files[slot.twin]])
+            elif not slot.is_needed:
+                health.copy_oldest_mtime(files[slot], [files[self._slots[0]]])
         health.copy_oldest_mtime(path, files.values())
 
     # --- events
@@ -351,6 +355,9 @@ class Supervisor:
             self._stop_with(exits.USAGE_ERROR)
         elif slot.announced_exit_code != code:
             self._on_crash(slot, code)
+        elif code == exits.NOT_NEEDED:
+            slot.is_needed = False
+            logger.info("Process %d is not needed, since process 1 forks a pool.", slot.number)
         elif code == RESTART_REQUESTED:
             slot.start_at = None if slot.has_successor else self.clock.monotonic()
         elif code in (DONE, BURST_LEFT_TASKS) and self.service.burst:
@@ -376,8 +383,8 @@ class Supervisor:
 
     def _record_exit_during_stop(self, slot: SupervisedProcess, code: int) -> None:
         # A process that has not installed its signal handlers yet dies of the signal, with no task.
-        is_normal = code in (DONE, BURST_LEFT_TASKS, RESTART_REQUESTED, exits.INTERRUPTED)
-        if not is_normal and -code not in system.STOP_SIGNALS:
+        normal = DONE, BURST_LEFT_TASKS, RESTART_REQUESTED, exits.NOT_NEEDED, exits.INTERRUPTED
+        if code not in normal and -code not in system.STOP_SIGNALS:
             logger.warning("Process %d %s.", slot.number, describe_exit(code))
             self.counters["died"] += 1
             self._exit_code = self._exit_code or exits.FAILED

@@ -63,6 +63,5 @@ def waiting_out_outages(app: Any, request: Callable[[], _Result]) -> _Result:
                 raise
             if not failures:
                 logger.warning("The task is waiting for the store: %s", error)
-        attempt.context.raise_if_stopping()
         attempt.context.queue.store.clock.sleep(backoff_seconds(failures, first=0.1, longest=2.0))
         failures += 1

@@ -1,46 +1,42 @@
-"""Replaces Celery's remote commands and its connection to the broker."""
+"""Answers Celery's remote commands from the store."""
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Callable
-from typing import Any, NoReturn
+from collections import Counter
+from collections.abc import Callable, Iterator
+from typing import Any
 
 import celery.app.control
-import kombu.transport.base
-from celery import states
+from attrs import frozen
+from celery import platforms, states
+from celery.worker import state
+from kombu.matcher import match
 
 from buquet.contrib.celery import records
+from buquet.contrib.celery.failures import CHORD_JOIN
+from buquet.contrib.celery.request_fields import request_of
+from buquet.contrib.celery.transport import refuse
 from buquet.core.iterables import as_tuple
-from buquet.errors import ConfigurationError
+from buquet.core.model import Task, TaskStatus
+from buquet.core.records import WorkerRecord
 
-logger = logging.getLogger(__name__)
-
-
-def refuse(what: str, advice: str) -> NoReturn:
-    """Raise the error for a feature of Celery that needs a broker."""
-    raise ConfigurationError(f"This Celery app runs on buquet, so {what} can't work. {advice}")
+_RECORD_KEY = "celery"
+"""The key in a worker's record under which it describes Celery's worker."""
 
 
-class NoBroker(kombu.transport.base.Transport):  # type: ignore[misc]  # kombu has no types
-    """Stands in for the broker, so that nothing connects to one."""
-
-    driver_type = driver_name = "buquet"
-
-    def establish_connection(self) -> object:
-        """Return a connection without opening anything."""
-        return self
-
-    def close_connection(self, _connection: object) -> None:
-        """Do nothing."""
-
-    def create_channel(self, _connection: object) -> NoReturn:
-        """Refuse to reach the broker."""
-        refuse("a channel to the broker", "Use `buquet list`, `buquet top` or `buquet cancel`.")
+def describe_worker(consumer: Any) -> dict[str, Any]:
+    """Return the fields that Celery's worker adds to each heartbeat."""
+    pool = consumer.pool
+    description = {
+        "node": consumer.hostname,
+        "total": dict(state.total_count.copy()),
+        "pool": f"{type(pool).__module__}:{type(pool).__name__}",
+    }
+    return {_RECORD_KEY: description}
 
 
 class Control(celery.app.control.Control):  # type: ignore[misc]  # Celery has no types
-    """Revokes tasks, and answers `ping` from workers' heartbeats. It refuses other commands."""
+    """Revokes calls, and answers for the live workers. It refuses other commands."""
 
     def broadcast(
         self,
@@ -50,53 +46,130 @@ class Control(celery.app.control.Control):  # type: ignore[misc]  # Celery has n
         *,
         reply: bool = False,
         callback: Callable[[Any], object] | None = None,
+        pattern: str | None = None,
+        matcher: str | None = None,
         **_: Any,
     ) -> list[Any] | None:
-        """Run a remote command. With `reply`, return an answer for each host with a live worker."""
-        if command == "revoke":
-            self._revoke(**arguments or {})
-        elif command != "ping":
+        """Run a remote command. With `reply`, return an answer for each live worker."""
+        if command not in _ANSWER_BY_COMMAND:
             refuse(f"the remote command {command!r}", "Use `buquet workers` or `buquet list`.")
+        if command == "revoke":
+            _revoke(self.app, **arguments or {})
         if not reply:
             return None
-        queue = self.app.queue
-        hosts = {worker.host for worker in queue.workers() if not worker.is_lapsed_at(queue.now())}
-        nodes = as_tuple(destination) or sorted(f"celery@{host}" for host in hosts)
-        answer = {"ok": "pong" if command == "ping" else "revoked"}
-        replies = [{node: answer} for node in nodes if node.rpartition("@")[2] in hosts]
+        replies = []
+        for node, workers in sorted(_live_workers_by_node(self.app).items()):
+            if destination and node not in as_tuple(destination):
+                continue
+            if pattern is None or match(node, pattern, matcher):
+                replies.append({node: _ANSWER_BY_COMMAND[command](self.app, workers)})
         if callback:
             for each in replies:
                 callback(each)
         return replies
 
-    def _revoke(self, task_id: Any, terminate: bool = False, **_: Any) -> None:
-        app = self.app
-        app._registry.declare_all()  # noqa: SLF001 -- their hooks tell Celery of the cancellation
-        for celery_id in map(str, as_tuple(task_id)):
-            task, note = records.read(app, celery_id)
-            if task is None or task.status.is_final:
-                self._revoke_unsent(celery_id)
-                task, note = records.read(app, celery_id)  # it may have been sent meanwhile
-            if task is None:
-                continue
-            task_ids = {task.id, *records.all_task_ids(celery_id, note)}
-            app.queue.cancel_many(task_ids, reason="revoked")
-            handler = app._registry.handlers.get(task.name)  # noqa: SLF001
-            is_isolated = handler and handler.options.get("isolate")
-            if terminate and task.status == "running" and not is_isolated:
-                logger.warning(
-                    "Task %s keeps running, since terminate=True stops only tasks that have "
-                    'buquet={"isolate": True}.',
-                    celery_id,
-                )
 
-    def _revoke_unsent(self, celery_id: str) -> None:
-        """Revoke a call that may still be sent, such as a later step of a chain."""
-        app = self.app
-        state = app.backend.get_state(celery_id)
-        if state in states.READY_STATES:
-            return
-        until = (app.queue.now() + records.ID_RESERVED_FOR).timestamp()
-        records.edit_note(app, celery_id, lambda note: note | {"revoked_until": until})
-        if state == states.PENDING:
-            app.backend.mark_as_revoked(celery_id, "revoked")
+def _live_workers_by_node(app: Any) -> dict[str, list[WorkerRecord]]:
+    queue = app.queue
+    found: dict[str, list[WorkerRecord]] = {}
+    for worker in queue.workers():
+        if CHORD_JOIN in worker.queue_by_type and not worker.is_lapsed_at(queue.now()):
+            found.setdefault(_node_of(worker), []).append(worker)
+    return found
+
+
+def _node_of(worker: WorkerRecord) -> str:
+    return str(worker.extra.get(_RECORD_KEY, {}).get("node", f"celery@{worker.host}"))
+
+
+def _active(app: Any, workers: list[WorkerRecord]) -> list[dict[str, Any]]:
+    worker_ids = {worker.id for worker in workers}
+    tasks = [task for task in app.queue.list("running") if task.worker_id in worker_ids]
+    return list(_describe_calls(app, tasks, _node_of(workers[0])))
+
+
+def _describe_calls(app: Any, tasks: list[Task], node: str) -> Iterator[dict[str, Any]]:
+    for task in tasks:
+        if records.ID_HEADER not in task.headers:  # a native task
+            continue
+        request = request_of(app.tasks.get(task.name) or _UnknownTask(app, task.name), task)
+        yield {
+            "id": request["id"],
+            "name": request.get("shadow") or request["task"],
+            "type": request["task"],
+            "args": request["args"],
+            "kwargs": request["kwargs"],
+            "hostname": node,
+            "time_start": task.started_at and task.started_at.timestamp(),
+            "acknowledged": True,
+            "delivery_info": request["delivery_info"],
+            "worker_pid": None,
+        }
+
+
+@frozen
+class _UnknownTask:
+    """Stands for a task that only the workers have imported."""
+
+    app: Any
+    name: str
+
+
+def _stats(app: Any, workers: list[WorkerRecord]) -> dict[str, Any]:
+    descriptions = [worker.extra.get(_RECORD_KEY, {}) for worker in workers]
+    total: Counter[str] = Counter()
+    for description in descriptions:
+        total.update(description.get("total", {}))
+    slots = sum(worker.threads for worker in workers)
+    return {
+        "total": dict(total),
+        "pid": workers[0].pid,
+        "uptime": round((app.queue.now() - workers[0].started_at).total_seconds()),
+        "pool": {"implementation": descriptions[0].get("pool"), "max-concurrency": slots},
+        "broker": {"transport": "buquet"},
+        "prefetch_count": slots,
+    }
+
+
+_ANSWER_BY_COMMAND: dict[str, Callable[[Any, list[WorkerRecord]], Any]] = {
+    "ping": lambda *_: {"ok": "pong"},
+    "revoke": lambda *_: {"ok": "revoked"},
+    "active": _active,
+    "stats": _stats,
+}
+
+
+def _revoke(app: Any, task_id: Any, terminate: bool = False, signal: Any = None, **_: Any) -> None:
+    app._registry.declare_all()  # noqa: SLF001 -- their hooks tell Celery of the cancellation
+    for celery_id in map(str, as_tuple(task_id)):
+        task, note = records.read(app, celery_id)
+        if task is None or task.status.is_final:
+            _revoke_unsent(app, celery_id)
+            task, note = records.read(app, celery_id)  # it may have been sent meanwhile
+        if task is None:
+            continue
+        app.queue.cancel_many({task.id, *records.all_task_ids(celery_id, note)}, reason="revoked")
+        if terminate:
+            _order_termination(app, celery_id, signal)
+
+
+def _order_termination(app: Any, celery_id: str, signal: Any) -> None:
+    """Tell the worker that runs a revoked call to stop it. A later attempt has another lease."""
+    task = records.read(app, celery_id).task  # it may have started since the last read
+    if task and task.status is TaskStatus.RUNNING:
+        order = {
+            "lease_id": task.lease_id,
+            "signal": signal and int(platforms.signals.signum(signal)),
+        }
+        records.edit_note(app, celery_id, lambda note: note | {"terminate": order})
+
+
+def _revoke_unsent(app: Any, celery_id: str) -> None:
+    """Revoke a call that may still be sent, such as a later step of a chain."""
+    current = app.backend.get_state(celery_id)
+    if current in states.READY_STATES:
+        return
+    until = (app.queue.now() + records.ID_RESERVED_FOR).timestamp()
+    records.edit_note(app, celery_id, lambda note: note | {"revoked_until": until})
+    if current == states.PENDING:
+        app.backend.mark_as_revoked(celery_id, "revoked")

@@ -1,47 +1,70 @@
-"""Runs an attempt through Celery's tracer, and turns its end into the task's outcome."""
+"""Has Celery run an attempt, and turns the end of its call into the task's outcome."""
 
 from __future__ import annotations
 
 import logging
-import signal
-import threading
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import nullcontext, suppress
 from typing import Any
 
 from attrs import frozen
-from celery import states
+from celery import exceptions, states
 from celery.app import trace
 from celery.app.task import Context
-from celery.exceptions import Reject, SoftTimeLimitExceeded, WorkerLostError
+from celery.result import denied_join_result
+from celery.worker import state
 
-from buquet.concurrency.shield import shielded
-from buquet.contrib.celery import chords, failures, records
+from buquet.contrib.celery import failures, pool, records
 from buquet.contrib.celery.attempt import Attempt, running
 from buquet.contrib.celery.backend import Backend
-from buquet.contrib.celery.encoding import encode
+from buquet.contrib.celery.delivery import Delivery
+from buquet.contrib.celery.encoding import decode, encode
 from buquet.contrib.celery.failures import CHORD_JOIN
-from buquet.contrib.celery.request_fields import HOSTNAME, request_of
+from buquet.contrib.celery.request_fields import request_of
 from buquet.core.model import Task
 from buquet.core.texts import count
 from buquet.errors import (
+    CancelledError,
     HandlerOutdated,
     InvalidPayload,
     PermanentError,
     RescheduleError,
     RetryableError,
+    WorkerStopping,
     mark_as_logged,
 )
+from buquet.events.hooks import submit_scope
 from buquet.worker import TaskContext
-from buquet.worker.worker import in_isolated_child
 
 CRASH_RETRIES = 3
-"""How many times a task runs again because its worker was killed."""
+"""How many times a task with `acks_late` runs again because its worker was killed."""
+
+_REPEATABLE_TASKS = (CHORD_JOIN, "celery.accumulate")
+"""Celery's own steps of a chord, which only pass results on."""
+
+_NO_TIME_LIMIT_SECONDS = 365 * 86400
+
+
+def own_options(function: Any) -> Any:
+    """Return a task's `buquet` options."""
+    return getattr(function, "buquet", {})
+
+
+def allow_repeats_if_wanted(function: Any) -> None:
+    """Give a task that may run again after a kill the options that tell Celery so."""
+    if own_options(function).get("max_retries") or function.name in _REPEATABLE_TASKS:
+        function.acks_late = True
+        function.reject_on_worker_lost = True
+
+
+def allowed_kills(function: Any) -> int:
+    """Return how often a task may run again because its process has died."""
+    return int(own_options(function).get("max_retries", CRASH_RETRIES if function.acks_late else 0))
 
 
 @frozen(eq=False)
 class TaskRunner:
-    """The handler of one Celery task. It can be pickled, which an isolated child may need."""
+    """The handler of one Celery task."""
 
     function: Any
 
@@ -49,54 +72,75 @@ class TaskRunner:
         """Run an attempt, and return its state in Celery as the task's output."""
         function = self.function
         task = context.task
-        allowed_kills = getattr(function, "buquet", {}).get("max_retries", CRASH_RETRIES)
+        is_join = function.name == CHORD_JOIN
         kills = failures.kill_count(task)
-        if kills > allowed_kills and function.name != CHORD_JOIN:
-            raise WorkerLostError(f"Its process has died {count(kills, 'time')}.")
+        if kills > allowed_kills(function) and not is_join:
+            raise exceptions.WorkerLostError(f"Its process has died {count(kills, 'time')}.")
         request = request_of(function, task)
         attempt = Attempt(function.app, context, request, request["id"])
         running.set(attempt)
-        kwargs = request["kwargs"]
-        if function.name != CHORD_JOIN:
-            records.register(function.app, request["id"], task)  # it may be a resubmitted copy
-        elif header := chords.finished_header(attempt):
-            kwargs = kwargs | {"result": header}
+        if is_join:  # reading a large header can take longer than the app's limits
+            request["timelimit"] = [_NO_TIME_LIMIT_SECONDS, _NO_TIME_LIMIT_SECONDS]
         else:
-            return None
-        state, error = _trace(function, request, kwargs)
-        _raise_unless_completed(attempt, function, state, error)
+            records.register(function.app, request["id"], task)  # it may be a resubmitted copy
+        with Delivery(attempt) as delivery:
+            try:
+                _deliver(delivery, function)
+                _call_back(delivery)
+            finally:
+                if delivery.request:  # or Celery would list an interrupted call for ever
+                    state.task_ready(delivery.request)
+        _raise_unless_completed(delivery, function)
         return attempt.meta
 
 
-def _trace(function: Any, request: dict[str, Any], kwargs: Any) -> tuple[str, Any]:
-    """Call a task with all of Celery's hooks. Return its state, and the exception if it has one."""
-    _, soft_limit = request.get("timelimit") or (None, None)
-    soft_limit = soft_limit or function.soft_time_limit or function.app.conf.task_soft_time_limit
-    call = request["id"], request["args"], kwargs, request
-    try:
-        with _soft_time_limit(soft_limit):
-            info = trace.trace_task(function, *call, app=function.app, hostname=HOSTNAME).info
-    except Reject as error:
-        return states.REJECTED, error
-    return (info.state, info.retval) if info else (states.SUCCESS, None)
+def _deliver(delivery: Delivery, function: Any) -> None:
+    if feed := function.app._registry.feed:  # noqa: SLF001
+        feed.deliver(delivery)
+        return
+    # Celery's refusal of `get()` covers all threads, so it would break those of a web server.
+    with denied_join_result() if submit_scope.get() else nullcontext():
+        pool.run_in_this_thread(delivery, function)
 
 
-def _raise_unless_completed(attempt: Attempt, function: Any, state: str, error: Any) -> None:
+def _call_back(delivery: Delivery) -> None:
+    """Let Celery's request acknowledge the call, or store an error that its child couldn't."""
+    if delivery.is_abandoned:
+        return
+    for callback in delivery.callbacks:
+        call_with_site(delivery.attempt, callback)
+
+
+def call_with_site(attempt: Attempt, method: Callable[[], object]) -> None:
+    """Call a method of Celery's request, which may call errbacks, as if it were a hook."""
+    with failures.closing_new_django_connections():
+        attempt.context.queue.hooks.call_and_log_errors(method)
+
+
+def _raise_unless_completed(delivery: Delivery, function: Any) -> None:
+    attempt = delivery.attempt
+    error = delivery.error
+    if delivery.is_terminated and (error or delivery.is_abandoned):
+        attempt.context.report_progress(0, states.REVOKED)
+        raise CancelledError(attempt.context.task.id)
+    if delivery.is_abandoned or isinstance(error, exceptions.Terminated):
+        raise WorkerStopping
+    if delivery.own_error:
+        raise delivery.own_error
     if attempt.retry_delay is not None:
         retry = failures.Retry(str(error or "Retry"), delay=attempt.retry_delay)
         mark_as_logged(retry)
         raise retry from getattr(error, "exc", None)
-    if state == states.REJECTED:
-        if error.requeue:
-            raise RescheduleError(1)
-        failures.store_error(function.backend, Context(attempt.request), error)
-        failures.send_signals(function, Context(attempt.request), error)
-    elif state != states.FAILURE:
+    if delivery.is_requeued:
+        is_wanted = error is None or isinstance(error, exceptions.Reject)
+        raise RescheduleError(1) if is_wanted else RetryableError(repr(error))
+    if error is None or isinstance(error, exceptions.Ignore | exceptions.Retry):
         return
     # Celery has stored a failure, so buquet must not run the task again.
-    if isinstance(error, RetryableError | RescheduleError | HandlerOutdated):
+    is_order = isinstance(error, RetryableError | RescheduleError | HandlerOutdated)
+    if is_order or not isinstance(error, Exception):
         error = PermanentError(repr(error))
-    if state == states.FAILURE and (isinstance(error, function.throws or ()) or _can_celery_log()):
+    if isinstance(error, function.throws or ()) or _can_celery_log():
         mark_as_logged(error)
     _report_handled_failure(attempt)
     raise error
@@ -123,39 +167,6 @@ def _can_celery_log() -> bool:
     return False
 
 
-@contextmanager
-def _soft_time_limit(seconds: float | None) -> Iterator[None]:
-    """Raise `SoftTimeLimitExceeded` in this thread, in the same way as a timeout of buquet's."""
-    if not seconds:
-        yield
-        return
-    shield = shielded()
-    thread_id = threading.get_ident()
-    lock = threading.Lock()
-    is_over = threading.Event()
-    can_signal = in_isolated_child.is_set()
-    if can_signal:
-        signal.signal(signal.SIGUSR1, lambda *_: None)
-
-    def interrupt() -> None:
-        with lock:
-            if not is_over.is_set():
-                is_over.set()
-                shield.interrupt(SoftTimeLimitExceeded)
-                if can_signal:  # the exception can't arrive until a system call returns
-                    signal.pthread_kill(thread_id, signal.SIGUSR1)
-
-    timer = threading.Timer(seconds, interrupt)
-    timer.daemon = True
-    timer.start()
-    try:
-        yield
-    finally:
-        with suppress(SoftTimeLimitExceeded), shield, lock:  # it is too late for the exception
-            is_over.set()
-            timer.cancel()
-
-
 def report_end(function: Any, task: Task) -> None:
     """Tell Celery about a task that has expired, was cancelled, timed out or lost its workers."""
     error = failures.unhandled_error(task)
@@ -164,10 +175,12 @@ def report_end(function: Any, task: Task) -> None:
     if error is None or is_withdrawn:
         return
     request = Context(request_of(function, task))
-    if function.name == CHORD_JOIN:
-        failures.fail_chord(function.app, request, error)
-        return
-    # buquet's own backend reads the state from the task.
-    if request.chain or request.errbacks or not isinstance(function.backend, Backend):
-        failures.store_error(function.backend, request, error)
-    failures.send_signals(function, request, error)
+    with failures.closing_new_django_connections():
+        if function.name == CHORD_JOIN:
+            failures.fail_chord(function.app, request, error)
+            return
+        # buquet's own backend reads the state from the task.
+        if request.chain or request.errbacks or not isinstance(function.backend, Backend):
+            failures.store_error(function.backend, request, error)
+        if not failures.has_celery_reported(task, states.REVOKED):
+            failures.send_signals(function, request, error)

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from billiard.einfo import ExceptionInfo
@@ -42,10 +45,15 @@ def retry_count(task: Task) -> int:
 
 def has_celery_handled_failure(task: Task) -> bool:
     """Return whether Celery saw the last attempt's exception, and so has run its failure hooks."""
+    return has_celery_reported(task, states.FAILURE)
+
+
+def has_celery_reported(task: Task, state: str) -> bool:
+    """Return whether the last attempt's final report of progress has this state as its text."""
     report = task.last_progress
     if report is None or task.started_at is None:
         return False
-    return report.text == states.FAILURE and report.at >= task.started_at
+    return report.text == state and report.at >= task.started_at
 
 
 def unhandled_error(task: Task) -> Exception | None:
@@ -99,3 +107,26 @@ def fail_chord(app: Any, join_request: Context, error: Exception) -> None:
         raise ChordError(f"The chord's join has ended with {error!r}.") from error
     except ChordError as chord_error:  # Celery takes the traceback from the current exception
         app.backend.chord_error_from_stack(app.signature(body), chord_error)
+
+
+@contextmanager
+def closing_new_django_connections() -> Iterator[None]:
+    """Close the database connections that the block opens, if the app uses Django.
+
+    Celery does that only around a call. A connection that stayed open in one of buquet's threads
+    would never recover from a restart of the database.
+    """
+    database = sys.modules.get("django.db")
+    was_open = _open_connections(database)
+    try:
+        yield
+    finally:
+        for connection in _open_connections(database):
+            if connection not in was_open:
+                connection.close()
+
+
+def _open_connections(database: Any) -> list[Any]:
+    if database is None or not sys.modules["django.conf"].settings.configured:
+        return []
+    return [each for each in database.connections.all() if each.connection is not None]

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from fractions import Fraction
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from celery.app import trace
 from celery.utils.time import rate
 
+from buquet.client.queue import Queue
 from buquet.client.registry import Registry
 from buquet.contrib.celery import beat, execution, routing, startup
 from buquet.contrib.celery.encoding import valid_name
@@ -19,19 +20,40 @@ from buquet.core.model import Task, cached
 from buquet.errors import ConfigurationError, RetryableError
 from buquet.handlers.handler import Handler
 from buquet.handlers.tenants import tenant_of_type
+from buquet.worker import RunReport, Worker
+
+if TYPE_CHECKING:
+    from buquet.contrib.celery.feed import Feed
 
 TASK_OPTIONS = ("concurrency", "forget_input", "isolate", "limit", "max_retries", "rate")
-"""The options of buquet that a task can have, as in `@app.task(buquet={"isolate": True})`."""
+"""The options of buquet that a task can have, as in `@app.task(buquet={"concurrency": 2})`."""
 
 
 class _TaskHandler(Handler):
-    """Makes each queue a tenant, since Celery's workers take from their queues in turn."""
+    """The handler of a Celery task in one queue."""
+
+    @property
+    def _task(self) -> Any:
+        runner: Any = self.function
+        return runner.function
+
+    @property
+    def is_hosted(self) -> bool:
+        """Whether Celery's worker is running."""
+        return self._task.app._registry.feed is not None  # noqa: SLF001
+
+    @cached
+    def is_at_most_once(self) -> bool:
+        """Whether the task fails if its process dies, as it does without `acks_late`."""
+        return not execution.allowed_kills(self._task)
 
     @cached
     def default_tenant(self) -> str:
-        """The default queue needs no tenant, which spares apps with one queue the bookkeeping."""
-        runner: Any = self.function
-        is_default = self.queue_name == runner.function.app.conf.task_default_queue
+        """Each queue is a tenant, since Celery's workers take from their queues in turn.
+
+        The default queue needs no tenant, which spares apps with one queue the bookkeeping.
+        """
+        is_default = self.queue_name == routing.stored_name(self._task.app.conf.task_default_queue)
         return "" if is_default else tenant_of_type(f"celery queue {self.queue_name}")
 
 
@@ -46,8 +68,10 @@ class CeleryRegistry(Registry):
         self._queue_names: set[str] = set()
         for register in (self.on_failed, self.on_expired, self.on_cancelled):
             register(self._report_end)
-        self.on_startup(partial(startup.start, app))
-        self.on_shutdown(partial(startup.stop, app))
+        self.feed: Feed | None = None
+        """The step that passes calls to Celery's worker, while that runs in this process."""
+        self.queue_of_worker: Queue | None = None
+        """The queue of the worker that is running, whose threads are outside a site's context."""
 
     def declare(self, name: str) -> str:
         """Add a task's handler if the app has the task, and return its type."""
@@ -56,6 +80,7 @@ class CeleryRegistry(Registry):
         if function is not None and task_type not in self._task_handlers:
             runner = execution.TaskRunner(function)
             options = self._options_of(function)
+            execution.allow_repeats_if_wanted(function)
             handler = _TaskHandler(task_type, runner, options, hooks=self._task_hooks)
             self._task_handlers[task_type] = self.handlers.setdefault(task_type, handler)
         return task_type
@@ -69,10 +94,30 @@ class CeleryRegistry(Registry):
         """Import the app's tasks as Celery's worker does, and declare them with their schedules."""
         app = self._app
         app.loader.init_worker()
-        trace.setup_worker_optimizations(app, HOSTNAME)
+        if self.feed is None:  # Celery's worker does this itself, with its own name
+            trace.setup_worker_optimizations(app, HOSTNAME)
+        queues = app.amqp.queues
+        declared_names = set(queues)
         self.declare_all()
         beat.declare(app, self)
-        self._add_named_queues(app.amqp.queues)  # routing the tasks has added their queues
+        self._add_named_queues([routing.stored_name(name) for name in queues])
+        # Routing the tasks has added their queues, which a worker would then take without `-Q`.
+        for name in queues.keys() - declared_names:
+            del queues[name]
+
+    def _run_worker(
+        self, worker: Worker, run: Callable[[], RunReport], *, burst: bool
+    ) -> RunReport:
+        """Run a worker inside Celery's own, if that can have the process."""
+        from buquet.contrib.celery import hosting  # noqa: PLC0415 -- a web process doesn't need it
+
+        app = self._app
+        work = partial(startup.run_with_background_work, app, worker, run, burst=burst)
+        self.queue_of_worker = worker.queue
+        try:
+            return hosting.host(app, worker, work) if hosting.can_host(app, worker) else work()
+        finally:
+            self.queue_of_worker = None
 
     def _add_named_queues(self, names: Collection[str]) -> None:
         """Let each task run in each queue, since Celery's calls may choose any."""
@@ -85,7 +130,7 @@ class CeleryRegistry(Registry):
 
     def _options_of(self, function: Any) -> dict[str, Any]:
         conf = self._app.conf
-        own = getattr(function, "buquet", {})
+        own = execution.own_options(function)
         has_known_options = isinstance(own, Mapping) and own.keys() <= set(TASK_OPTIONS)
         if not has_known_options or getattr(own.get("limit"), "per", None):
             raise ConfigurationError(
@@ -104,6 +149,7 @@ class CeleryRegistry(Registry):
             "retry_on": RetryableError,
             "ttl": None,  # a Django project's default is meant for its native tasks
             **own,
+            "isolate": False,  # Celery's pool has the children
         }
 
     def _report_end(self, task: Task) -> None:

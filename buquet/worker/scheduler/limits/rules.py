@@ -138,6 +138,9 @@ class Rules:
         """
         if task.lost_count > 0 or task.max_retries == 0:
             return True
+        handler = self.handlers.get(task.kind)
+        if handler and handler.is_at_most_once:
+            return True
         return (
             bool(self._roster.peers)
             and deadline_of(task) < self._load.now + DEADLINE_RISK_MARGIN_SECONDS

@@ -123,6 +123,15 @@ class Project(ExitStack):
         target = f"{self._module}:app.worker"
         return self.start("-m", "buquet", "worker", target, *options, **variables)
 
+    def start_celery(self, *arguments, **variables):
+        """Start a command of Celery's own, such as `worker`."""
+        return self.start("-m", "celery", "-A", self._module, *arguments, **variables)
+
+    def run_celery(self, *arguments, status=0):
+        """Run a command of Celery's own, and return its output."""
+        done = self.run("-m", "celery", "-A", self._module, *arguments, status=status)
+        return done.stdout + done.stderr
+
     def run(self, *arguments, status=0, **variables):
         """Run Python with these arguments, check its exit status, and return the ended process."""
         done = subprocess.run(

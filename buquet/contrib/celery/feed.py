@@ -1,0 +1,305 @@
+"""Feeds Celery's worker from the queue, through a buquet worker in its main process."""
+
+from __future__ import annotations
+
+import gc
+import logging
+import signal
+import socket
+from collections import deque
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, wait
+from contextlib import suppress
+from contextvars import copy_context
+from functools import partial
+from typing import Any
+
+from attrs import evolve, frozen
+from celery import bootsteps, signals
+from celery.concurrency import prefork
+from celery.concurrency.base import BasePool
+from celery.exceptions import WorkerShutdown
+from celery.worker import state
+
+from buquet.concurrency.threads import call_for, new_thread
+from buquet.contrib.celery import beat, control, execution, pool, records, routing, startup
+from buquet.contrib.celery.delivery import Delivery, in_flight
+from buquet.events.hooks import as_worker_thread
+from buquet.worker import RunReport, Worker
+from buquet.worker.worker import worker_parts_of
+
+logger = logging.getLogger(__name__)
+
+CANCEL_CHECK_SECONDS = 0.1
+"""The pause between two looks at a running call's claim, which cost no request."""
+
+TERMINATE_CHECK_SECONDS = 0.5
+"""The pause between two reads of a revoked call's note, which may ask to terminate the call."""
+
+_MAX_DATAGRAM_BYTES = 65536
+
+
+@frozen
+class Guest:
+    """A buquet worker whose own `run` has started Celery's worker."""
+
+    worker: Worker
+    run: Callable[[], RunReport]
+    outcome: Future[RunReport]
+    other_queue_names: tuple[str, ...]
+    """The queues that it serves besides those of Celery's consumer."""
+
+
+class UseOurScheduler(bootsteps.Step):  # type: ignore[misc]  # Celery has no types
+    """The step of Celery's worker that chooses the scheduler for `--beat`."""
+
+    def __init__(self, controller: Any, **options: Any) -> None:
+        super().__init__(controller, **options)
+        if options.get("beat"):
+            controller.scheduler = beat.scheduler_class(controller.app, controller.scheduler)
+
+
+class Feed(bootsteps.Step):  # type: ignore[misc]  # Celery has no types
+    """The step of Celery's consumer that claims calls while its event loop runs.
+
+    Celery creates it before the pool forks, and starts the loop after all other steps.
+    """
+
+    def __init__(self, consumer: Any, buquet_guest: Guest | None = None, **options: Any) -> None:
+        super().__init__(consumer, **options)
+        app = consumer.app
+        app._registry.feed = self  # noqa: SLF001
+        self.guest = buquet_guest
+        self._consumer = consumer
+        self._worker: Worker = buquet_guest.worker if buquet_guest else app.worker
+        self._outcome: Future[RunReport] = buquet_guest.outcome if buquet_guest else Future()
+        self._has_children = isinstance(consumer.pool, prefork.TaskPool)
+        self._is_leaving = False
+        self._has_given_up = False
+        self._has_abandoned_calls = False
+        self._loop_calls: deque[Callable[[], object]] = deque()
+        self._receiver, self._sender = _socket_pair() if consumer.hub else (None, None)
+        consumer.loop = partial(self._run_loop, consumer.loop)
+        consumer.pool.apply_async = partial(pool.apply_async, consumer.pool.apply_async)
+        # Celery's rate limit would hold a claimed call, and with it a slot.
+        consumer.disable_rate_limits = True
+        pool.link = pool.Link(
+            app=app,
+            queue=self._worker.queue,
+            middleware=worker_parts_of(self._worker).task_hooks.middleware,
+            progress_socket=self._sender,
+            ignores_sigterm=buquet_guest is not None,
+        )
+        if self._has_children:
+            gc.freeze()  # or a child's first collection would copy most of its parent's memory
+
+    # --- in Celery's main thread
+
+    def _run_loop(self, celery_loop: Callable[..., None], *arguments: Any) -> None:
+        settings = self._worker.settings
+        self._start()
+        try:
+            celery_loop(*arguments)
+        except WorkerShutdown:
+            self._finish_calls()
+            raise
+        finally:
+            self._cut_off_calls()
+            self._worker.settings = settings
+            self._close()
+
+    def _start(self) -> None:
+        """Have the worker started, now that the app's signals have added their tasks and queues."""
+        consumer = self._consumer
+        names = [routing.stored_name(queue.name) for queue in consumer.task_consumer.queues]
+        names += self.guest.other_queue_names if self.guest else ()
+        consumer.app._registry.load()  # noqa: SLF001
+        startup.warn_of_differences(consumer)
+        settings = self._worker.settings
+        self._worker.settings = evolve(
+            settings,
+            threads=_slots(consumer.controller),
+            queue_names=tuple(dict.fromkeys(names)),
+            on_ending=partial(self._announce_shutdown, settings.on_ending),
+            on_grace_over=self._abandon_calls,
+            describe=partial(control.describe_worker, consumer),
+        )
+        if consumer.hub:
+            consumer.hub.add_reader(self._receiver, self._receive)
+        signals.worker_shutting_down.connect(self._wake_loop)
+        self._outcome.add_done_callback(self._leave_loop)
+        run = as_worker_thread()(self.guest.run if self.guest else self._worker.run)
+        work = partial(copy_context().run, call_for, self._outcome, run)
+        self._soon(new_thread(work, name="worker").start)
+
+    def _finish_calls(self) -> None:
+        """Stop claiming, and keep the event loop going until all calls have ended.
+
+        Celery's own warm shutdown would drop the calls that no child has accepted yet, even if a
+        child runs them. It would also no longer terminate a call.
+        """
+        self._is_leaving = True
+        if not self._outcome.done():
+            self._worker.stop()
+        for _ in self._turns_of_loop():
+            with suppress(WorkerShutdown):  # only a cold shutdown ends the wait
+                state.maybe_shutdown()
+
+    def _turns_of_loop(self) -> Iterator[None]:
+        hub = self._consumer.hub
+        while not self._outcome.done():
+            if hub is None:
+                wait([self._outcome], CANCEL_CHECK_SECONDS)
+                yield
+                continue
+            for _ in hub.create_loop():
+                if self._outcome.done():
+                    return
+                yield
+
+    def _cut_off_calls(self) -> None:
+        """End the calls that are left after a cold shutdown, and store what became of them."""
+        self._is_leaving = True
+        if self._outcome.done() or self._outcome.cancel():
+            return
+        self._consumer.pool.terminate()
+        self._worker.stop(at_once=True)
+        wait([self._outcome])
+
+    def _close(self) -> None:
+        signals.worker_shutting_down.disconnect(self._wake_loop)
+        self._consumer.app._registry.feed = None  # noqa: SLF001
+        pool.link = None
+        if self._receiver and self._sender:
+            self._consumer.hub.remove(self._receiver)
+            self._receiver.close()
+            self._sender.close()
+
+    def _receive(self) -> None:
+        if self._receiver and (datagram := self._receiver.recv(_MAX_DATAGRAM_BYTES)):
+            pool.receive_progress(datagram)
+        while self._loop_calls:
+            self._loop_calls.popleft()()
+
+    def _pass_to_strategy(self, delivery: Delivery) -> None:
+        if delivery.is_abandoned:
+            return
+        consumer = self._consumer
+        try:
+            if delivery.headers["task"] not in consumer.strategies:  # `worker_ready` has added it
+                consumer.update_strategies()
+            strategy = consumer.strategies[delivery.headers["task"]]
+            strategy(delivery, None, delivery.on_ack, delivery.on_reject, consumer.on_task_message)
+        except Exception as error:  # noqa: BLE001 -- it fails the task
+            delivery.own_error = error
+            delivery.ended.set()
+
+    # --- in any thread
+
+    def _soon(self, call: Callable[[], object]) -> None:
+        """Make a call in Celery's event loop, if it has one, since its pool isn't thread-safe."""
+        if self._sender is None:
+            call()
+            return
+        self._loop_calls.append(call)
+        self._wake_loop()
+
+    def _wake_loop(self, **_: Any) -> None:
+        if self._sender:
+            # If the socket is full, the loop wakes anyway. If it is closed, the loop has ended.
+            with suppress(OSError):
+                self._sender.send(b"", socket.MSG_DONTWAIT)
+
+    # --- in the threads of buquet's worker
+
+    def deliver(self, delivery: Delivery) -> None:
+        """Pass a call to Celery's worker, and wait until it has ended."""
+        if self._has_given_up:
+            delivery.abandon()
+        self._soon(partial(self._pass_to_strategy, delivery))
+        context = delivery.attempt.context
+        pause = CANCEL_CHECK_SECONDS
+        while not delivery.ended.wait(pause):
+            if context.is_cancellation_requested() and self._can_terminate(delivery):
+                self._terminate_if_asked(delivery)
+                pause = TERMINATE_CHECK_SECONDS
+
+    def _can_terminate(self, delivery: Delivery) -> bool:
+        has_started = delivery.request is not None and delivery.request.time_start
+        can_kill = type(self._consumer.pool).terminate_job is not BasePool.terminate_job
+        return bool(has_started and (can_kill or self._has_children))
+
+    def _terminate_if_asked(self, delivery: Delivery) -> None:
+        if delivery.is_terminated:
+            return
+        attempt = delivery.attempt
+        order = records.read_note(attempt.app, attempt.request["id"]).get("terminate", {})
+        is_ordered = order.get("lease_id") == attempt.context.task.lease_id
+        is_isolated = execution.own_options(delivery.request.task).get("isolate")
+        if (is_ordered or is_isolated) and not delivery.ended.is_set():
+            delivery.is_terminated = True
+            terminator = _Terminator(partial(self._signal_child, delivery))
+            terminate = partial(delivery.request.terminate, terminator, order.get("signal"))
+            execution.call_with_site(attempt, terminate)
+
+    def _signal_child(self, delivery: Delivery, pid: int, number: int) -> None:
+        if self.guest and number == signal.SIGTERM:
+            number = signal.SIGQUIT  # a child reacts to it in the same way, and doesn't ignore it
+
+        def send() -> None:
+            if not delivery.ended.is_set():  # or the child may be running another call
+                self._consumer.pool.terminate_job(pid, number)
+
+        self._soon(send)
+
+    def _announce_shutdown(self, on_ending: Callable[[], None]) -> None:
+        """Send the signal that Celery's signal handlers would, which a guest does without."""
+        on_ending()
+        if self.guest:
+            details = {"sig": "SIGTERM", "how": "Warm", "exitcode": 0}
+            self._soon(
+                partial(signals.worker_shutting_down.send, self._consumer.hostname, **details)
+            )
+
+    def _abandon_calls(self) -> None:
+        """Kill the running calls, before their tasks are given up."""
+        self._has_given_up = True
+        celery_pool = self._consumer.pool
+        for delivery in in_flight.copy().values():
+            if delivery.ended.is_set():
+                continue
+            delivery.abandon()
+            self._has_abandoned_calls = True
+            if celery_pool.active and self._can_terminate(delivery):
+                celery_pool.terminate_job(delivery.request.worker_pid, signal.SIGKILL)
+
+    def _leave_loop(self, outcome: Future[RunReport]) -> None:
+        if not self._is_leaving:
+            error = outcome.exception()
+            if error and not self.guest:
+                logger.critical("The worker can't go on: %s", error)
+            exit_code = 1 if error else 0
+            if self._has_abandoned_calls:  # a warm shutdown would wait for those in threads
+                state.should_terminate = exit_code
+            else:
+                state.should_stop = exit_code
+        self._wake_loop()
+
+
+@frozen
+class _Terminator:
+    """Stands in for the pool when a request terminates its call from outside the event loop."""
+
+    terminate_job: Callable[[int, int], None]
+
+
+def _slots(controller: Any) -> int:
+    """Return how many calls the pool can run at the same time."""
+    return min(int(controller.max_concurrency or controller.pool.limit), 1000)
+
+
+def _socket_pair() -> tuple[socket.socket, socket.socket]:
+    pair = socket.socketpair(type=socket.SOCK_DGRAM)
+    for end in pair:
+        end.settimeout(None)  # whatever default the app has set
+    return pair
