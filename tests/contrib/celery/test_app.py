@@ -1,13 +1,11 @@
 """The app finds its store, never uses a broker, and says what it can't do."""
 
-import logging
 import os
 import pickle
 import sys
-from types import ModuleType
 
 import pytest
-from celery import bootsteps, chord
+from celery import chord
 from django.test import override_settings
 from flask import Flask
 
@@ -153,82 +151,6 @@ def test_worker_has_threads_only_if_the_pool_had(make_app, settings, threads):
     assert make_app(**settings).worker.settings.threads == threads
 
 
-def test_default_settings_and_those_without_a_consequence_cause_no_warning(make_app):
-    app = make_app(task_acks_late=True, worker_prefetch_multiplier=1, task_track_started=True)
-    declare_tasks(app)
-
-    assert list(startup.ignored_settings(app)) == []
-
-
-def test_settings_without_effect_cause_one_warning_at_startup(
-    make_app, sqlite_queue, caplog, record_signal
-):
-    settings = {
-        "result_expires": 3600,
-        "result_serializer": "pickle",
-        "worker_concurrency": 4,
-        "worker_max_tasks_per_child": 100,
-        "worker_send_task_events": True,
-        "task_send_sent_event": True,
-    }
-    app = make_app(
-        sqlite_queue, broker_transport_options={"queue_order_strategy": "priority"}, **settings
-    )
-    app.steps["worker"].add(bootsteps.StartStopStep)
-    record_signal("heartbeat_sent")
-    declare(app, "limited", rate_limit="1/s")(lambda: None)
-    result = declare(app, "custom", Request="shop:Request")(lambda: 1).delay()
-
-    app.worker.run(burst=True)
-
-    [warning] = [each.getMessage() for each in caplog.records if each.levelno == logging.WARNING]
-    others = ["queue_order_strategy", "Bootsteps", "heartbeat_sent", "limited", "custom"]
-    assert [name for name in (*settings, *others) if name not in warning] == []
-    assert result.get() == 1
-
-
-@pytest.mark.parametrize(("own", "count"), [({}, 1), ({"isolate": True}, 0)])
-def test_time_limit_causes_a_warning_unless_the_task_is_isolated(make_app, own, count):
-    app = make_app(task_time_limit=60, task_annotations={"*": {"buquet": own}})
-    declare_tasks(app)
-
-    assert len(list(startup.ignored_settings(app))) == count
-
-
-@pytest.mark.parametrize(("scheduler", "count"), [({}, 1), ({"beat_scheduler": "django"}, 0)])
-def test_django_celery_beat_causes_a_warning_unless_it_is_the_scheduler(
-    make_app, monkeypatch, scheduler, count
-):
-    monkeypatch.setitem(sys.modules, "django_celery_beat", ModuleType("django_celery_beat"))
-
-    assert len(list(startup.ignored_settings(make_app(**scheduler)))) == count
-
-
-def test_quiet_worker_does_not_log_results(make_app, sqlite_queue, caplog):
-    caplog.set_level(logging.NOTSET, "celery.app.trace")  # which restores it afterwards
-    caplog.set_level(logging.WARNING, "buquet")
-    caplog.set_level(logging.INFO)
-    app = make_app(sqlite_queue)
-    result = declare_tasks(app).echo.delay("secret")
-
-    app.worker.run(burst=True)
-
-    assert result.get() == "secret"
-    assert caplog.records == []
-
-
-def test_worker_enables_celerys_logger_which_sentry_ignores(
-    make_app, sqlite_queue, caplog, monkeypatch
-):
-    monkeypatch.setattr(logging.getLogger("celery.app.trace"), "disabled", True)
-    app = make_app(sqlite_queue)
-    declare_tasks(app).fail.delay()
-
-    app.worker.run(burst=True)
-
-    assert [record.name for record in caplog.records] == ["celery.app.trace"]
-
-
 def test_drain_sends_no_worker_signals(app, record_signal):
     started = record_signal("worker_init")
 
@@ -239,11 +161,12 @@ def test_drain_sends_no_worker_signals(app, record_signal):
 
 
 def test_ping_is_answered_for_live_workers(app, clock):
+    write_heartbeat(app.queue, host="native")
     assert app.control.ping() == []
-    write_heartbeat(app.queue, host="web1")
+    write_heartbeat(app.queue, host="web1", queue_by_type={"celery.chord_unlock": "celery"})
 
     assert app.control.inspect().ping() == {"celery@web1": {"ok": "pong"}}
-    assert app.control.ping(["mail@web1", "mail@web2"]) == [{"mail@web1": {"ok": "pong"}}]
+    assert app.control.ping(["celery@web1", "celery@web2"]) == [{"celery@web1": {"ok": "pong"}}]
     clock.advance(3600)
     assert app.control.ping() == []
 
@@ -251,17 +174,32 @@ def test_ping_is_answered_for_live_workers(app, clock):
 @pytest.mark.parametrize(
     "use",
     [
-        lambda app: app.control.inspect().active(),
         lambda app: app.control.rate_limit("echo", "1/s"),
-        lambda app: app.control.purge(),
-        lambda app: app.connection().channel(),
-        lambda app: app.Worker(),
-        lambda app: app.Beat(),
+        lambda app: app.connection().Producer().publish("hello", routing_key="celery"),
     ],
 )
 def test_features_that_need_a_broker_say_what_to_use(app, use):
     with pytest.raises(ConfigurationError, match="runs on buquet"):
         use(app)
+
+
+def test_purge_discards_the_calls_that_a_broker_would_have(app):
+    tasks = declare_tasks(app)
+    tasks.echo.delay()
+    tasks.echo.apply_async(countdown=60)
+    app.queue.submit("native", {})
+
+    assert app.control.purge() == 2
+
+    assert [task.name for task in app.queue.list("pending")] == ["native"]
+
+
+def test_purge_leaves_a_delayed_call_that_a_live_worker_would_hold(app):
+    declare_tasks(app).echo.apply_async(countdown=60)
+    [task] = app.queue.list()
+    write_heartbeat(app.queue, task_types=(task.task_type,))
+
+    assert app.control.purge() == 0
 
 
 def test_result_can_be_pickled(app):

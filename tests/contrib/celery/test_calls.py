@@ -219,7 +219,7 @@ def test_requeued_or_replayed_task_sends_its_call_again(app):
     tasks = declare_tasks(app)
     errors = [ValueError(), Reject(requeue=True)]
 
-    @app.task
+    @app.task(acks_late=True)
     def send():
         tasks.echo.apply_async((len(errors),), task_id="same")
         if errors:

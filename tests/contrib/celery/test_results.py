@@ -251,15 +251,15 @@ def test_retries_go_on_after_the_tasks_own_attempts_are_spent(app):
 
 
 def test_rejected_task_is_requeued_or_fails(app):
-    @app.task(bind=True)
+    @app.task(bind=True, acks_late=True)
     def picky(self):
         raise Reject("no", requeue=not self.request.delivery_info["redelivered"])
 
-    result = picky.delay()
+    picky.delay()
     run_all(app)
 
-    assert isinstance(result.result, Reject)
-    assert [task.reschedule_count for task in app.queue.list("failed")] == [1]
+    [task] = app.queue.list("failed")
+    assert (task.error_type, task.reschedule_count) == ("Reject", 1)
 
 
 def lose_worker(app):
@@ -271,17 +271,20 @@ def lose_worker(app):
 
 
 @pytest.mark.parametrize(
-    ("own", "kills", "state"),
+    ("options", "kills", "state"),
     [
-        ({}, 3, "SUCCESS"),
-        ({}, 4, "FAILURE"),
-        ({"max_retries": 0}, 1, "FAILURE"),
-        ({"max_retries": 9}, 9, "SUCCESS"),
+        ({}, 1, "FAILURE"),
+        ({"acks_late": True}, 3, "SUCCESS"),
+        ({"acks_late": True}, 4, "FAILURE"),
+        ({"acks_late": True, "buquet": {"max_retries": 0}}, 1, "FAILURE"),
+        ({"buquet": {"max_retries": 9}}, 9, "SUCCESS"),
     ],
 )
-def test_killed_workers_task_runs_again_up_to_three_times(app_with_each_backend, own, kills, state):
+def test_killed_workers_task_runs_again_only_on_request(
+    app_with_each_backend, options, kills, state
+):
     app = app_with_each_backend
-    function = declare(app, "work", bind=True, buquet=own)(lambda self: self.request.retries)
+    function = declare(app, "work", bind=True, **options)(lambda self: self.request.retries)
     result = function.delay()
 
     for _ in range(kills):
@@ -293,8 +296,9 @@ def test_killed_workers_task_runs_again_up_to_three_times(app_with_each_backend,
 
 
 @pytest.mark.parametrize(("deaths", "state"), [(3, "SUCCESS"), (4, "FAILURE")])
-def test_death_of_an_isolated_child_counts_as_a_kill(app, deaths, state):
-    function = declare(app, "work", bind=True, max_retries=None)(lambda self: self.request.retries)
+def test_death_of_a_child_counts_as_a_kill(app, deaths, state):
+    options = {"bind": True, "max_retries": None, "acks_late": True}
+    function = declare(app, "work", **options)(lambda self: self.request.retries)
 
     @app.worker.middleware
     def die(context):
