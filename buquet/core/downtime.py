@@ -15,7 +15,7 @@ def overrun(schedule: Schedule, now: datetime) -> timedelta | None:
 
     This tells downtime from a busy or paused queue, whose workers keep planning.
     """
-    first = schedule.next_run(schedule.planned_until)
+    first = None if schedule.beat else schedule.next_run(schedule.planned_until)
     return now - first if first and first <= now else None
 
 

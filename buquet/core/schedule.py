@@ -19,6 +19,7 @@ from attrs import Attribute, evolve, field, frozen
 from cronsim import CronSim
 
 from buquet.core import keys
+from buquet.core.beat import BeatState
 from buquet.core.calls import django_function_of
 from buquet.core.cron import parse_cron, zone
 from buquet.core.removals import Removal
@@ -73,7 +74,9 @@ def why_no_next_run(schedule: Schedule) -> str:
     """Return the word that lists show for a schedule without a next run."""
     if schedule.is_removed:
         return "removed"
-    return "over" if schedule.is_enabled else "disabled"
+    if not schedule.is_enabled:
+        return "disabled"
+    return "awaiting beat" if schedule.beat else "over"
 
 
 def _check_name(_: object, __: Attribute[str], value: Any) -> None:
@@ -138,6 +141,9 @@ class Schedule:
     """Whether the schedule is declared in code, so that a starting worker updates it."""
     removal: Removal | None = field(default=None, repr=False)
     """Set once a worker has started without the schedule in its code. See `is_removed`."""
+    beat: BeatState | None = field(default=None, repr=False)
+    """Set for an entry of a Celery app's `beat_schedule`. Celery's scheduler sends its runs, so its
+    other timing fields don't apply."""
     changed_at: datetime
     """When the schedule last changed. Runs that the old definition had created for later times are
     cancelled."""
@@ -209,6 +215,8 @@ class Schedule:
     @property
     def rhythm(self) -> str:
         """The timing in words: the interval, or the cron line and time zone."""
+        if self.beat:
+            return self.beat.rhythm
         if self.every_seconds is not None:
             return f"every {format_duration(timedelta(seconds=self.every_seconds))}"
         return f"{self.cron}" if self.timezone == "UTC" else f"{self.cron} {self.timezone}"
@@ -221,11 +229,15 @@ class Schedule:
     @property
     def task_name(self) -> str:
         """The `Task.name` of its runs."""
+        if self.beat:
+            return self.beat.task_name
         return django_function_of(self.task_type, self.input) or self.task_type
 
     def next_run(self, now: datetime) -> datetime | None:
         """Return the time of the next run, or None if it is disabled, removed or has ended."""
-        return next(self.after(now), None) if self.is_active else None
+        if not self.is_active:
+            return None
+        return self.beat.next_run_at if self.beat else next(self.after(now), None)
 
     def after(self, moment: datetime) -> Iterator[datetime]:
         """Iterate over the due times after `moment`, in order and possibly without end."""
@@ -316,6 +328,16 @@ class Schedule:
         if latest and in_old_zone(latest) > done_until and in_old_zone(latest) != latest:
             return latest - timedelta.resolution
         return now
+
+    def beat_counts_from(self, now: datetime) -> datetime:
+        """Return the last run that Celery's scheduler assumes when it takes this schedule over.
+
+        An interval keeps its phase, and a run that the planner has missed is due immediately.
+        """
+        done_until = min(now, self.planned_until) if self.is_active else now
+        if self.every_seconds is not None:
+            return next(self.back_from(done_until), now)
+        return done_until if self.to_plan(now, now) else now
 
     def is_misplanned(self, now: datetime, until: datetime) -> bool:
         """Return whether runs were created implausibly far ahead, as by a clock that was fast.

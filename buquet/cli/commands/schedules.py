@@ -66,7 +66,7 @@ def show_schedule(session: Session, *, name: ScheduleName) -> None:
         now = queue.now()
         schedule = queue.schedules.get(name)
         last = queue.inspector.last_run(schedule, now)
-    runs = list(islice(schedule.after(now), NEXT_RUNS_SHOWN)) if schedule.is_active else []
+    runs = _next_runs(schedule, now)
     if session.as_json:
         following = {"next_runs": [rfc3339(each) for each in runs]}
         show.say_json(_as_json(schedule, now) | following | _last_run_as_json(last))
@@ -80,6 +80,11 @@ def show_schedule(session: Session, *, name: ScheduleName) -> None:
         show.say(f"last: {last.id} {_last_run_text(last, now)}")
     for run in runs:
         show.say(f"next: {texts.when(run, now)}")
+
+
+def _next_runs(schedule: Schedule, now: datetime) -> list[datetime]:
+    first = schedule.next_run(now)
+    return [first, *islice(schedule.after(first), NEXT_RUNS_SHOWN - 1)] if first else []
 
 
 def add(  # noqa: PLR0913 -- each is an option of the command
@@ -227,7 +232,11 @@ def _sync_and_report(
 
 def _as_json(schedule: Schedule, now: datetime) -> dict[str, Any]:
     following = schedule.next_run(now)
-    stored = fields_as_json(schedule, "withdrawn", "input_defaults", "open_options", "removal")
+    internal = ("withdrawn", "input_defaults", "open_options", "removal", "beat")
+    stored = fields_as_json(schedule, *internal)
+    if schedule.beat:
+        stored |= dict.fromkeys(("every_seconds", "timezone", "starts_at", "ends_at"))
+        stored |= {"task_type": schedule.task_name, "rhythm": schedule.rhythm}
     next_run = rfc3339(following) if following else None
     return stored | {"is_removed": schedule.is_removed, "next_run": next_run}
 
@@ -246,7 +255,7 @@ def _list_row(schedule: Schedule, now: datetime) -> tuple[str, ...]:
         next_run = following and texts.relative(following, now, units=1)
     else:
         rhythm = schedule.rhythm
-        task = schedule.task_type
+        task = schedule.task_name if schedule.beat else schedule.task_type
         next_run = following and texts.absolute(following)
     return (
         schedule.name,

@@ -37,6 +37,8 @@ that time."""
 class Backend(BaseBackend):  # type: ignore[misc]  # Celery has no types
     """Answers `AsyncResult` from the app's queue."""
 
+    supports_autoexpire = True  # workers prune, so beat needs no `celery.backend_cleanup`
+
     def __init__(self, app: Any, **options: Any) -> None:
         super().__init__(app, **options | {"serializer": "json", "accept": ["json"]})
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
+from contextvars import ContextVar
 from datetime import timedelta
 from functools import partial
 from typing import Any, NamedTuple
@@ -30,6 +31,9 @@ ID_RESERVED_FOR = timedelta(days=1)
 
 _LISTED_TASKS = 50
 """How many of an id's latest tasks its note lists."""
+
+sender_outside_task: ContextVar[str | None] = ContextVar("buquet_celery_sender", default=None)
+"""The name of a sender that is no task, but may also repeat its calls after a kill."""
 
 
 class Record(NamedTuple):

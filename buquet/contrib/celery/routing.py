@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import logging
 import re
 from contextlib import suppress
-from functools import cache
 from typing import Any
 
 from kombu.common import Broadcast
@@ -14,8 +12,6 @@ from buquet.contrib.celery.encoding import valid_name
 from buquet.contrib.celery.execution import CRASH_RETRIES
 from buquet.core.retry import RetryPolicy
 from buquet.errors import ConfigurationError
-
-logger = logging.getLogger(__name__)
 
 NO_TIME_LIMIT_SECONDS = 365 * 86400
 
@@ -27,12 +23,17 @@ _AFTER_A_KILL = RetryPolicy(max_seconds=8)
 
 
 def own_queue(app: Any, name: str) -> str:
-    """Return the queue that the app routes a task to, which runs the task's schedules."""
-    function = app.tasks.get(name)
-    options = {"queue": function.queue} if getattr(function, "queue", None) else {}
-    with suppress(Exception):  # a router may need the arguments
-        return str(app.amqp.router.route(options, name, (), {}, function)["queue"].name)
-    return str(app.conf.task_default_queue)
+    """Return the stored name of the queue that the app routes a task to."""
+    queue = getattr(app.tasks.get(name), "queue", None)
+    return routed_queue(app, name, {"queue": queue} if queue else {}, (), {})
+
+
+def routed_queue(app: Any, name: str, options: dict[str, Any], args: Any, kwargs: Any) -> str:
+    """Return the stored name of the queue that the app routes a call to."""
+    with suppress(Exception):  # a router may need other arguments
+        route = app.amqp.router.route(options, name, args, kwargs, app.tasks.get(name))
+        return stored_name(route["queue"].name)
+    return stored_name(app.conf.task_default_queue)
 
 
 def destination(app: Any, message: dict[str, Any]) -> Any:
@@ -69,25 +70,29 @@ def _is_bound(queue: Any, exchange: str, key: str) -> bool:
 
 def call_options(app: Any, name: str, queue: Any, priority: int | None) -> dict[str, Any]:
     """Return buquet's options for the priority and the retries of a call."""
-    if priority and not (queue.max_priority or "x-max-priority" in (queue.queue_arguments or {})):
-        _warn_of_priority_order()
     function = app.tasks.get(name)
     retries = getattr(function, "max_retries", 3)
     if retries is None or not 0 <= retries <= MAX_RETRIES_IN_ONE_TASK:
         retries = MAX_RETRIES_IN_ONE_TASK
     return {
-        "priority": max(-100, min(100, int(priority or 0))),
+        "priority": max(-100, min(100, int(priority or 0))) * _sign_of_priorities(app, queue),
         "max_retries": getattr(function, "buquet", {}).get("max_retries", CRASH_RETRIES + retries),
         "retry_policy": _AFTER_A_KILL,
     }
 
 
-@cache
-def _warn_of_priority_order() -> None:
-    logger.warning(
-        "On buquet, a higher priority runs first, as on RabbitMQ. If you come from Redis, where 0 "
-        "runs first, reverse your priorities. Set task_queue_max_priority to silence this warning."
-    )
+def _sign_of_priorities(app: Any, queue: Any) -> int:
+    """Return 1 if the app shows that it comes from RabbitMQ, or -1 if 0 runs first, as on Redis."""
+    conf = app.conf
+    transport = str(conf.broker_transport or conf.broker_url).partition("://")[0]
+    if "redis" in transport or "sentinel" in transport:
+        return -1
+    if "amqp" in transport or "rabbitmq" in transport:
+        return 1
+    if conf.broker_transport_options.keys() & {"priority_steps", "queue_order_strategy"}:
+        return -1
+    has_maximum = queue.max_priority or "x-max-priority" in (queue.queue_arguments or {})
+    return 1 if has_maximum or conf.task_queue_max_priority else -1
 
 
 def stored_name(queue_name: str) -> str:

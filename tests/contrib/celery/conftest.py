@@ -5,7 +5,7 @@ from celery import _state, signals
 from celery.app import trace
 
 from buquet import Queue
-from buquet.contrib.celery import Celery, backend, routing
+from buquet.contrib.celery import Celery
 from buquet.store import MemoryStore
 
 
@@ -15,8 +15,6 @@ def make_app(clock, monkeypatch):
     monkeypatch.setattr(_state, "_on_app_finalizers", _state._on_app_finalizers.copy())
     monkeypatch.setattr(_state, "default_app", None)
     monkeypatch.setattr(_state._tls, "current_app", None)
-    routing._warn_of_priority_order.cache_clear()
-    backend._warn_of_dropped_result.cache_clear()
     apps = []
 
     def make(queue=None, **settings):
