@@ -1,4 +1,4 @@
-"""The task types that name a queue: those of `django.tasks`, and of calls that choose one."""
+"""How calls are stored: the task types that name a queue, and the input that people see."""
 
 from __future__ import annotations
 
@@ -9,6 +9,14 @@ DJANGO_PREFIX = "django:"
 
 QUEUE_SEPARATOR = ":::"
 """It has only characters of a task type, so that the result is a valid type in keys."""
+
+SHOWN_KEY = "__shown__"
+"""In the input of a call that holds a secret, the key of what to show in place of that input."""
+
+
+def shown_input(input: Any) -> Any:
+    """Return what lists, filters and the dashboard may reveal of an input."""
+    return input.get(SHOWN_KEY, input) if isinstance(input, dict) else input
 
 
 def type_in_queue(task_type: str, queue_name: str | None) -> str:

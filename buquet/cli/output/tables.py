@@ -17,6 +17,7 @@ from rich.text import Text
 from buquet.cli.output import show
 from buquet.client.query.tree import Node
 from buquet.core import timing
+from buquet.core.calls import shown_input
 from buquet.core.model import Revision, Task, TaskStatus
 from buquet.core.records import Progress
 from buquet.core.texts import absolute, clean, payload, relative, when
@@ -59,7 +60,8 @@ def show_task(
         if len(lines) > 1:  # a single line only repeats the error
             for line in lines:
                 show.say(f"  {clean(line)}")
-    _show_field("input", "forgotten" if task.is_input_forgotten else _payload_text(task.input))
+    input_text = _payload_text(shown_input(task.input))
+    _show_field("input", "forgotten" if task.is_input_forgotten else input_text)
     if task.status is TaskStatus.COMPLETED or task.output is not None:
         _show_field("output", _payload_text(task.output))
 

@@ -6,32 +6,35 @@ neither, or that comes from outside the task, goes in the note of its id.
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from functools import cache, partial
+from functools import partial
 from itertools import count
 from typing import Any
 
-from celery import exceptions, states
+from celery import exceptions, signals, states
+from celery.app.trace import task_has_custom
 from celery.backends.base import BaseBackend
 from celery.result import result_from_tuple
+from kombu import serialization
 from kombu.exceptions import EncodeError
 
 from buquet.concurrency.backoff import backoff_seconds
-from buquet.contrib.celery import failures, records
+from buquet.contrib.celery import failures, hiding, records
 from buquet.contrib.celery.attempt import Attempt, current_attempt, waiting_out_outages
 from buquet.contrib.celery.encoding import decode, encode
 from buquet.contrib.celery.records import Record
+from buquet.core.calls import SHOWN_KEY
 from buquet.core.model import Task, TaskStatus
 from buquet.core.timing import ended_at
 from buquet.errors import BuquetError, InvalidPayload, TaskNotFound
 
-logger = logging.getLogger(__name__)
-
 Meta = dict[str, Any]
 """A state in Celery's format, with its time in epoch seconds as `at`. A forgotten one has only
 that time."""
+
+_APP_VALUES = ("result", "args", "kwargs")
+"""The fields of a state that may hold any of the app's objects."""
 
 
 class Backend(BaseBackend):  # type: ignore[misc]  # Celery has no types
@@ -40,7 +43,13 @@ class Backend(BaseBackend):  # type: ignore[misc]  # Celery has no types
     supports_autoexpire = True  # workers prune, so beat needs no `celery.backend_cleanup`
 
     def __init__(self, app: Any, **options: Any) -> None:
-        super().__init__(app, **options | {"serializer": "json", "accept": ["json"]})
+        conf = app.conf
+        accepted = {"json", *(conf.result_accept_content or conf.accept_content or ())}
+        content_type = serialization.registry.name_to_type.get(conf.result_serializer)
+        # Nobody could read a result in a format that the app doesn't accept.
+        is_accepted = not accepted.isdisjoint({conf.result_serializer, content_type})
+        serializer = conf.result_serializer if is_accepted else "json"
+        super().__init__(app, **options | {"serializer": serializer, "accept": accepted})
 
     def wait_for(
         self,
@@ -51,19 +60,53 @@ class Backend(BaseBackend):  # type: ignore[misc]  # Celery has no types
         **_: Any,
     ) -> Meta:
         """Poll for a result, at first much more often than every `interval` seconds."""
-        clock = self.app.queue.store.clock
-        started_at = clock.monotonic()
-        for polls in count():
+        for _poll in self._polls(timeout, interval):
             meta: Meta = self.get_task_meta(task_id)
             # This raises the exception of a failed earlier step, as `get` does before it waits.
             if on_interval and meta["status"] != states.SUCCESS:
                 on_interval()
             if meta["status"] in states.READY_STATES:
                 return meta
-            if timeout is not None and clock.monotonic() - started_at >= timeout:
-                break
-            clock.sleep(backoff_seconds(polls // 2, first=0.01, longest=interval))
         raise exceptions.TimeoutError("The operation timed out.")
+
+    def get_many(
+        self,
+        task_ids: Iterable[str],
+        timeout: float | None = None,
+        interval: float = 0.5,
+        on_message: Callable[[Meta], object] | None = None,
+        on_interval: Callable[[], object] | None = None,
+        **_: Any,
+    ) -> Iterator[tuple[str, Meta]]:
+        """Yield results as they become ready, for `join_native` and `iter_native`.
+
+        Each poll reads every unfinished call. So `supports_native_join` stays False, and a group's
+        `get` waits for one call at a time.
+        """
+        waiting = dict.fromkeys(task_ids)
+        for _poll in self._polls(timeout, interval):
+            for task_id in list(waiting):
+                meta = self.get_task_meta(task_id)
+                if meta["status"] in states.READY_STATES:
+                    del waiting[task_id]
+                    if on_message:
+                        on_message(meta)
+                    yield task_id, meta
+            if not waiting:
+                return
+            if on_interval:
+                on_interval()
+        raise exceptions.TimeoutError("The operation timed out.")
+
+    def _polls(self, timeout: float | None, interval: float | None) -> Iterator[int]:
+        """Yield whenever it's time to poll, until the timeout."""
+        clock = self.app.queue.store.clock
+        started_at = clock.monotonic()
+        for polls in count():
+            yield polls
+            if timeout is not None and clock.monotonic() - started_at >= timeout:
+                return
+            clock.sleep(backoff_seconds(polls // 2, first=0.01, longest=interval or 0.5))
 
     def _store_result(
         self,
@@ -80,17 +123,21 @@ class Backend(BaseBackend):  # type: ignore[misc]  # Celery has no types
         fields = self._get_result_meta(result, state, traceback, request)
         meta = {name: value for name, value in fields.items() if value is not None}
         attempt = current_attempt(self.app)
-        if attempt and attempt.celery_id == str(task_id):
-            meta["at"] = attempt.context.now().timestamp()
-            attempt.meta = self._encode_own_state(meta, attempt)
+        if not (attempt and attempt.celery_id == str(task_id)):
+            if "args" in meta and _is_hidden_step(self.app, request):
+                meta |= {"args": request.get("argsrepr"), "kwargs": request.get("kwargsrepr")}
+            self._write_to_note(str(task_id), self._packed(meta))
+            return
+        meta["at"] = attempt.context.now().timestamp()
+        attempt.meta = self._encode_own_state(meta, attempt)
+        meta = decode(attempt.meta)
+        if not _needs_note(attempt, state, request):
             if state == states.SUCCESS:
                 return
-            # An errback is another task, which may read the state before this attempt has ended.
-            if not (state == states.FAILURE and getattr(request, "errbacks", None)):
-                with suppress(InvalidPayload):  # it is too large
-                    data = encode(meta | {"traceback": None})
-                    attempt.context.report_progress(0, str(state), data=data)
-                    return
+            with suppress(InvalidPayload):  # it is too large
+                data = encode(meta | {"traceback": None})
+                attempt.context.report_progress(0, str(state), data=data)
+                return
         self._write_to_note(str(task_id), meta)
 
     def _encode_own_state(self, meta: Meta, attempt: Attempt) -> Meta:
@@ -98,15 +145,33 @@ class Backend(BaseBackend):  # type: ignore[misc]  # Celery has no types
         if task.forget_input:  # result_extended adds the arguments
             meta.pop("args", None)
             meta.pop("kwargs", None)
+        elif "args" in meta and SHOWN_KEY in (task.input or {}):
+            meta |= hiding.as_arguments(attempt.request)
         try:
-            return encode(meta)
-        except EncodeError:
+            return encode(self._packed(meta))
+        except EncodeError as error:
             # Without a result backend, Celery never serializes a result, so any value is fine.
             if self.app.conf.result_backend or self.app.backend_cls or "chord" in attempt.request:
                 raise
-            _warn_of_dropped_result(task.name)
-            meta.pop("result", None)
+            meta = {name: meta[name] for name in ("status", "date_done", "at") if name in meta}
+            # The task succeeds, but `get` raises. In a chain, later steps would raise too.
+            if meta["status"] in states.READY_STATES and not attempt.request.get("chain"):
+                meta |= {"status": states.FAILURE, "result": self.prepare_exception(error, "json")}
             return encode(meta)
+
+    def _packed(self, meta: Meta) -> Meta:
+        """Return a state that JSON can hold. Another `result_serializer` keeps its values apart."""
+        values = {name: meta[name] for name in _APP_VALUES if name in meta}
+        if self.serializer == "json":
+            if "args" in values:  # a call with another serializer may have any arguments
+                meta |= {name: _json_or_none(values.get(name)) for name in ("args", "kwargs")}
+            return meta
+        result = meta.get("result")
+        if isinstance(result, BaseException):
+            result = self.prepare_exception(result, "json")
+        plain = {name: value for name, value in meta.items() if name not in values}
+        # The dashboard and the workers of 0.13 read only `result`.
+        return plain | {"result": _json_or_none(result), "packed": self.encode(values)}
 
     def _write_to_note(self, celery_id: str, meta: Meta) -> None:
         record = records.read(self.app, celery_id)
@@ -124,6 +189,8 @@ class Backend(BaseBackend):  # type: ignore[misc]  # Celery has no types
         meta = _as_meta(attempt.meta) if attempt and attempt.celery_id == str(task_id) else {}
         if not (meta and _is_final(meta)):  # another process may have stored a state since
             meta = _latest([meta, self._current_meta(records.read(self.app, str(task_id)))])
+        if "packed" in meta and self.serializer != "json":
+            meta |= self.decode(meta.pop("packed"))
         pending: Meta = {
             "status": states.PENDING,
             "result": None,
@@ -146,12 +213,9 @@ class Backend(BaseBackend):  # type: ignore[misc]  # Celery has no types
         if task.outcome is TaskStatus.COMPLETED:
             return _as_meta(task.output)
         if error := failures.unhandled_error(task):
-            return {
-                "status": failures.state_after(error),
-                "result": self.prepare_exception(error),
-                "date_done": ended_at(task).isoformat(),
-                "at": ended_at(task).timestamp(),
-            }
+            return self._meta_after(task, error)
+        if task.is_input_forgotten and task.outcome is TaskStatus.FAILED:
+            return self._meta_after(task, Exception(task.last_error))
         progress = task.last_progress
         if task.status is TaskStatus.RUNNING:
             with suppress(TaskNotFound):
@@ -166,6 +230,16 @@ class Backend(BaseBackend):  # type: ignore[misc]  # Celery has no types
                 f"Traceback (most recent call last):\n{frames}: {task.error_message}"
             )
         return meta
+
+    def _meta_after(self, task: Task, error: Exception) -> Meta:
+        # A task forgets its progress with its input, so any failure in its note knows better.
+        is_guess = task.is_input_forgotten and task.outcome is TaskStatus.FAILED
+        return {
+            "status": failures.state_after(error),
+            "result": self.prepare_exception(error),
+            "date_done": ended_at(task).isoformat(),
+            "at": 0 if is_guess else ended_at(task).timestamp(),
+        }
 
     def _forget(self, task_id: str) -> None:
         self._write_to_note(str(task_id), {})
@@ -208,6 +282,50 @@ def consult_queue_for_unfinished_results(backend: Any) -> None:
     backend.get_task_meta = get_task_meta
 
 
+def _needs_note(attempt: Attempt, state: str, request: Any) -> bool:
+    """Return whether a task's final state can't wait for the end of its attempt, or would be lost.
+
+    An errback, or a process that a hook has notified, may read the state before the attempt ends.
+    """
+    if state == states.FAILURE:
+        forgets_progress = attempt.context.task.forget_input == "ended"
+        if forgets_progress or getattr(request, "errbacks", None):
+            return True
+    if state not in (states.SUCCESS, states.FAILURE):
+        return False
+    return _has_hooks_after(attempt.app.tasks[attempt.request["task"]], state)
+
+
+def _has_hooks_after(function: Any, state: str) -> bool:
+    """Return whether any of the app's code runs after a task has stored this state."""
+    is_success = state == states.SUCCESS
+    methods = ("on_success" if is_success else "on_failure", "after_return")
+    if any(task_has_custom(function, name) for name in methods):
+        return True
+    outcome_signal = signals.task_success if is_success else signals.task_failure
+    receivers = [
+        *outcome_signal._live_receivers(function),  # noqa: SLF001
+        *signals.task_postrun._live_receivers(function),  # noqa: SLF001
+    ]
+    # Celery's own receiver only closes Django's connections, and would cost each call a write.
+    modules = [getattr(receiver, "__module__", None) for receiver in receivers]
+    return any(module != "celery.fixups.django" for module in modules)
+
+
+def _is_hidden_step(app: Any, request: Any) -> bool:
+    """Return whether the request of a call that isn't running has its own `argsrepr`."""
+    defaults = hiding.default_reprs(app, tuple(request.args or ()), request.kwargs or {})
+    return any(getattr(request, name, None) not in (None, text) for name, text in defaults.items())
+
+
+def _json_or_none(value: Any) -> Any:
+    try:
+        encode({"value": value})
+    except EncodeError:
+        return None
+    return value
+
+
 def _as_meta(stored: Any) -> Meta:
     meta = decode(stored) if isinstance(stored, dict) else {}
     return meta if {"status", "at"} <= meta.keys() else {}
@@ -234,12 +352,3 @@ def _is_still_at(version: list[Any] | None, task: Task | None) -> bool:
     if version and task and task.status.is_final:
         return bool(version[0] == task.id)
     return version == _version_of(task)
-
-
-@cache
-def _warn_of_dropped_result(name: str) -> None:
-    logger.warning(
-        "Task %s returned a value that can't be stored as JSON, so its result is None. Return JSON "
-        "values, or set ignore_result=True.",
-        name,
-    )

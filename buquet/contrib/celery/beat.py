@@ -31,7 +31,7 @@ _DEFAULT_SCHEDULERS = (
 
 
 def is_left_to_workers(app: Any) -> bool:
-    """Return whether `buquet worker` sends `beat_schedule`, as it does unless a scheduler is set."""
+    """Return whether `buquet worker` sends the entries, as it does unless a scheduler is set."""
     return app.conf.beat_scheduler in _DEFAULT_SCHEDULERS
 
 

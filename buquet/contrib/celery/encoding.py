@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import hashlib
 import re
+from contextlib import suppress
 from typing import Any
 
 import msgspec
+from kombu import serialization
 from kombu.exceptions import EncodeError
 from kombu.utils import json as celery_json
 
@@ -29,10 +31,36 @@ def encode(value: dict[str, Any]) -> dict[str, Any]:
         EncodeError: if JSON can't hold one of its values, or if it is too large.
     """
     try:
+        _refuse_huge(value)
         text = celery_json.dumps(value)
         return _as_payload(text)
     except (TypeError, ValueError, RecursionError) as error:
         raise EncodeError(error) from error
+
+
+def _refuse_huge(value: Any) -> None:
+    """Refuse a value that is clearly too large. Serializing it would take twice its memory."""
+    with suppress(RecursionError):  # the serializer reports a cycle
+        size = _least_size(value, payload.MAX_PAYLOAD_BYTES)
+        if size > payload.MAX_PAYLOAD_BYTES:
+            raise PayloadTooLarge("value", size, payload.MAX_PAYLOAD_BYTES)
+
+
+def _least_size(value: Any, limit: int) -> int:
+    """Return a lower bound for the serialized size of a value, or any bound above `limit`."""
+    if isinstance(value, str | bytes | bytearray):
+        return len(value)
+    if not isinstance(value, dict | list | tuple):
+        return 0
+    size = len(value)
+    for item in value.values() if isinstance(value, dict) else value:
+        if size > limit:
+            break
+        if type(item) is str:  # a call for each item would double the time
+            size += len(item)
+        elif not isinstance(item, int | float):
+            size += _least_size(item, limit - size)
+    return size
 
 
 def _as_payload(text: str) -> dict[str, Any]:
@@ -55,6 +83,38 @@ def decode(stored: dict[str, Any]) -> dict[str, Any]:
     return value
 
 
+def encode_call(call: dict[str, Any], serializer: str) -> dict[str, Any]:
+    """Like `encode`, for a call's `args`, `kwargs` and `request`, with any serializer."""
+    if serializer == "json":
+        return encode(call)
+    try:
+        _refuse_huge(call)
+    except PayloadTooLarge as error:
+        raise EncodeError(error) from error
+    content_type, content_encoding, data = serialization.dumps(call, serializer)
+    # A worker of 0.13 fails a call whose `kwargs` is None, instead of running it without arguments.
+    body = [data, content_type, content_encoding]
+    return encode({"body": body, "kwargs": None}) | {"serializer": serializer}
+
+
+def decode_call(app: Any, stored: dict[str, Any] | None) -> dict[str, Any]:
+    """Undo `encode_call`.
+
+    Raises:
+        ContentDisallowed: if `accept_content` doesn't have the call's serializer.
+    """
+    call = decode(stored or {})
+    if serializer_of(stored) != "json":
+        accepted = serialization.prepare_accept_content(app.conf.accept_content or ())
+        call = serialization.loads(*call["body"], accept=accepted)
+    return call
+
+
+def serializer_of(stored: dict[str, Any] | None) -> str:
+    """Return the name of the serializer with which a stored call was sent."""
+    return str((stored or {}).get("serializer", "json"))
+
+
 def valid_name(name: str) -> str:
     """Return the name of a task or schedule, changed only if buquet doesn't allow it."""
     allowed = re.sub(r"[^\w.:-]+", "-", name, flags=re.ASCII)[:100]
@@ -62,8 +122,3 @@ def valid_name(name: str) -> str:
         return name
     # The digest keeps names apart that differ only in the removed characters.
     return f"{allowed}-{hashlib.sha256(ascii(name).encode()).hexdigest()[:6]}"
-
-
-def serializer_of(call: dict[str, Any] | None) -> str:
-    """Return the name of the serializer with which a stored call was sent."""
-    return str((call or {}).get("serializer", "json"))

@@ -25,6 +25,10 @@ from buquet.errors import UniqueConflict
 NOTE_TYPE = "celery.note"
 ID_HEADER = "celery_id"
 _SENDER_HEADER = "celery_sender"
+CHORD_HEADER = "celery_chord"
+"""The id of the chord whose join needs the call's result."""
+PRUNING_HEADER = "celery_pruning"
+"""Marks a call that `result_expires` applies to. The calls of 0.13 were kept until a prune."""
 
 ID_RESERVED_FOR = timedelta(days=1)
 """For how long after a call has finished, a sender that runs again doesn't repeat the call."""
@@ -51,6 +55,7 @@ def store_call(
     *,
     sender: str | None,
     note: Note,
+    chord_id: str | None = None,
     **options: Any,
 ) -> None:
     """Store a call as a task, unless the same sender has stored it already.
@@ -58,7 +63,9 @@ def store_call(
     A sender is a task that may run again after a kill. Without one, each call is stored. `note` is
     the id's note before the call.
     """
-    headers = {ID_HEADER: celery_id} | ({_SENDER_HEADER: sender} if sender else {})
+    optional = {_SENDER_HEADER: sender, CHORD_HEADER: chord_id}
+    headers = {ID_HEADER: celery_id, PRUNING_HEADER: "result_expires"}
+    headers |= {name: value for name, value in optional.items() if value}
 
     def submit(key: str | None) -> Task:
         unique: dict[str, Any] = {
@@ -130,6 +137,6 @@ def edit_note(app: Any, celery_id: str, edit: Callable[[Note], Note]) -> None:
     """Replace an id's note with what `edit` returns for it. `edit` may be called again."""
 
     def with_id(note: Note) -> Note:
-        return edit(note) | {"id": celery_id}
+        return edit(note) | {"id": celery_id, "app": str(app.main)}
 
     waiting_out_outages(app, partial(by_name.edit_note, app.queue, NOTE_TYPE, celery_id, with_id))

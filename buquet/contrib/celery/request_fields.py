@@ -5,19 +5,26 @@ from __future__ import annotations
 import socket
 from typing import Any
 
-from buquet.contrib.celery import failures, records
-from buquet.contrib.celery.encoding import decode
+from buquet.contrib.celery import failures, hiding, records
+from buquet.contrib.celery.encoding import decode_call
 from buquet.core.model import Task
 
 HOSTNAME = f"celery@{socket.gethostname()}"
 
 
 def request_of(function: Any, task: Task) -> dict[str, Any]:
-    """Return the fields of `self.request`. A schedule's run has none of them stored."""
-    call = decode(task.input or {})
+    """Return the fields of `self.request`. A schedule's run has none of them stored.
+
+    Raises:
+        ContentDisallowed: if `accept_content` doesn't have the call's serializer.
+    """
+    call = decode_call(function.app, task.input)
+    args = call.get("args", [])
+    kwargs = call.get("kwargs", {})
     stored = call.get("request", {})
     celery_id = str(stored.get("id") or task.headers.get(records.ID_HEADER, task.id))
-    properties = stored.get("properties", {})
+    properties = {"correlation_id": celery_id, **stored.get("properties", {})}
+    retry_count = failures.retry_count(task)
     delivery = {
         "exchange": "",
         "routing_key": (task.input or {}).get("queue"),
@@ -26,15 +33,19 @@ def request_of(function: Any, task: Task) -> dict[str, Any]:
     }
     return {
         "root_id": celery_id,
+        "timelimit": [None, None],
+        **hiding.default_reprs(function.app, tuple(args), kwargs),
         **stored,
         "id": celery_id,
         "task": function.name,
-        "args": call.get("args", []),
-        "kwargs": call.get("kwargs", {}),
-        "retries": stored.get("retries", 0) + failures.retry_count(task),
+        "args": args,
+        "kwargs": kwargs,
+        "retries": stored.get("retries", 0) + retry_count,
+        "eta": task.available_at.isoformat() if retry_count else stored.get("eta"),
         "expires": task.expires_at and task.expires_at.isoformat(),
         "hostname": HOSTNAME,
-        "correlation_id": celery_id,
+        "correlation_id": properties["correlation_id"],
+        "reply_to": properties.get("reply_to"),
         "delivery_info": delivery,
-        "properties": {"correlation_id": celery_id, **properties},
+        "properties": properties,
     }

@@ -122,7 +122,7 @@ class Scheduler(celery.beat.Scheduler):  # type: ignore[misc]  # Celery has no t
         return max((next_run_at - queue.now()).total_seconds(), 0)
 
     def _read(self, entry: Any) -> SavedSchedule | None:
-        """Read an entry's record, after saving it if it is missing or if the planner still has it."""
+        """Read an entry's record. Save it first if it is missing, or if the planner has it."""
         name = entries.schedule_name(entry)
         if entry.name in self._declared:
             saved = self._records().read(name)

@@ -8,7 +8,7 @@ import pytest
 from celery import chain, chord, group
 from celery.exceptions import ChordError, Ignore
 
-from buquet import Queue, StoreUnavailable, StoreUnclear, Worker
+from buquet import Queue, RetryableError, StoreUnavailable, StoreUnclear, Worker
 from buquet.store import MemoryStore
 from buquet.testing import Crash, FaultyStore
 from tests.contrib.celery.apps import (
@@ -244,11 +244,42 @@ def replaced_order(app, tasks):
     return start.s(1)
 
 
+REPEATS_AFTER_A_KILL = {"task_acks_late": True, "task_reject_on_worker_lost": True}
+
+
+@pytest.mark.parametrize("kind", ["nested", "replacement", "replacement with a chain"])
+def test_body_runs_once_if_the_chords_sender_runs_again(make_app, kind):
+    app = make_app(**REPEATS_AFTER_A_KILL)
+    tasks = declare_tasks(app)
+
+    @declare(app, "start", bind=True)
+    def start(self):
+        if kind == "nested":
+            return 1
+        body = tasks.total.s() if kind == "replacement" else tasks.echo.s() | tasks.total.s()
+        raise self.replace(chord([tasks.echo.s(1), tasks.echo.s(2)], body))
+
+    @app.worker.middleware
+    def die_after_sending(context):
+        yield
+        if context.task.name == "start" and context.attempt == 1:
+            raise RetryableError("The handler's process was killed.")
+
+    inner = chord([tasks.echo.s(), tasks.add.s(1)], tasks.total.s())
+    following = [chord([inner, tasks.echo.s()], tasks.echo.s())] if kind == "nested" else []
+    chain(start.s(), *following).delay()
+    run_all(app)
+
+    assert [task.attempt for task in app.queue.list(task_type="start")] == [2]
+    assert tasks.calls.count(("total", [1, 2])) == 1
+    assert list(app.queue.list("failed")) == []
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("is_replaced", [False, True])
 def test_worker_may_die_at_any_store_call(make_app, clock, is_replaced):
     for number in count(1):
-        app = make_app()
+        app = make_app(**REPEATS_AFTER_A_KILL)
         tasks = declare_tasks(app)
         result = (replaced_order(app, tasks) if is_replaced else order(tasks)).delay()
         app._registry.load()

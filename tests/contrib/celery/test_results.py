@@ -18,6 +18,7 @@ from celery.exceptions import TimeoutError as ResultTimeout
 from kombu.exceptions import EncodeError
 
 from buquet import Queue, RetryableError
+from buquet.core import payload
 from buquet.core.keys import DOORBELL
 from buquet.store import MemoryStore, walk
 from buquet.testing import FakeClock
@@ -103,14 +104,48 @@ def test_get_times_out(app):
         result.get(timeout=5)
 
 
-def test_result_that_is_not_json_is_dropped_if_the_app_never_had_a_backend(app, caplog):
-    make = declare(app, "make")(lambda: {1})
-    results = [make.delay(), make.delay()]
+@pytest.mark.parametrize("value", [{1}, "x" * 2_000_000], ids=["set", "large"])
+def test_unstorable_result_raises_only_in_get_if_the_app_never_had_a_backend(
+    app, monkeypatch, value
+):
+    monkeypatch.setattr(payload, "MAX_PAYLOAD_BYTES", 1_500_000)
+    make = declare(app, "make")(lambda: value)
+    result = make.delay()
+    chained = (make.si() | declare_tasks(app).echo.si(1)).delay()
 
     run_all(app)
 
-    assert [(result.state, result.result) for result in results] == [("SUCCESS", None)] * 2
-    assert caplog.text.count("can't be stored as JSON") == 1
+    with pytest.raises(EncodeError):
+        result.get()
+    assert chained.get() == 1
+    assert list(app.queue.list("failed")) == []
+
+
+def test_exception_survives_forget_input(app):
+    @app.task(buquet={"forget_input": "ended"})
+    def login(password):
+        raise KeyError("unknown user")
+
+    result = login.delay("hunter2")
+    run_all(app)
+
+    with pytest.raises(KeyError, match="unknown user"):
+        result.get()
+    assert "KeyError" in result.traceback
+
+
+def test_iter_native_yields_results_as_they_finish(app):
+    tasks = declare_tasks(app)
+    results = group(tasks.echo.s(1).set(countdown=60), tasks.echo.s(2)).delay()
+    app.worker.drain()
+
+    finished = results.iter_native(timeout=0)
+    assert next(finished)[1]["result"] == 2
+    with pytest.raises(ResultTimeout):
+        next(finished)
+    run_all(app)
+
+    assert results.join_native() == [1, 2]
 
 
 def test_result_that_is_not_json_fails_if_the_app_had_a_backend(make_app):
