@@ -5,14 +5,17 @@ from __future__ import annotations
 import logging
 import os
 import threading
+import warnings
 from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any
 
 from attrs import evolve
 from celery import concurrency
+from celery._state import _set_task_join_will_block
 from celery.app import trace
 from celery.concurrency import prefork
+from celery.exceptions import SecurityWarning
 from celery.utils.log import get_multiprocessing_logger
 from celery.worker import state
 from kombu.asynchronous import set_event_loop
@@ -132,6 +135,8 @@ def _select_queues(app: Any, settings: Settings) -> list[str] | None:
 def _keep_logging(app: Any) -> None:
     """Keep Celery from replacing the handlers and the format that this process has."""
     app.conf.worker_hijack_root_logger = False
+    # It recommends an option that only Celery's own command has.
+    warnings.filterwarnings("ignore", "You're running the worker with superuser", SecurityWarning)
     for logger in (get_multiprocessing_logger(), logging.getLogger("celery.task")):
         logger.handlers = logger.handlers or logging.root.handlers.copy()
     task_log = logging.getLogger(trace.__name__)
@@ -157,3 +162,4 @@ def _forget_celerys_worker(app: Any) -> None:
     state.should_stop = None
     state.should_terminate = None
     set_event_loop(None)
+    _set_task_join_will_block(False)

@@ -20,7 +20,7 @@ RESULTS = {
 
 
 def task_names(*ways_to_end):
-    return [f"{place}.{way}" for place in ("threaded", "isolated") for way in ways_to_end]
+    return [f"reporting.{way}" for way in ways_to_end]
 
 
 def count_by_task(reports, names):

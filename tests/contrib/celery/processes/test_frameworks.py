@@ -5,6 +5,7 @@ from http.cookiejar import CookieJar
 from urllib.parse import urlsplit
 from urllib.request import HTTPCookieProcessor, ProxyHandler, build_opener
 
+import celery
 import pytest
 
 from tests.contrib.celery.processes.projects import APPS, PATIENCE_SECONDS, Project
@@ -66,12 +67,32 @@ def test_django_project_runs_its_celery_tasks_and_cron_expires_a_late_call(djang
 
     assert project.await_result(own) == ("SUCCESS", 5)
     assert project.await_result(shared) == ("SUCCESS", "HELLO")
+    # A fork would copy whatever locks and connections a native task had in that process.
+    assert project.await_event("added natively")["pid"] != worker.popen.pid
     sent_by_native = project.queue.wait(native, timeout=PATIENCE_SECONDS).output
     assert project.await_result(sent_by_native) == ("SUCCESS", 9)
     project.await_event("stock counted", place="shelf 7", number=2)
     worker.stop()
     assert not project.events("code sent")
     assert "ERROR" not in worker.log
+
+
+@pytest.mark.parametrize("kind", ["sqlite"])
+def test_burst_runs_the_celery_call_of_a_native_task(django_project):
+    native = django_project.evaluate("tasks.add_natively.submit(4, 5).id")
+
+    django_project.start(MANAGE, "buquet", "worker", "--burst", "--processes=2").wait()
+
+    assert django_project.result(django_project.queue.get(native).output) == ("SUCCESS", 9)
+
+
+if celery.VERSION >= (5, 4):
+
+    @pytest.mark.parametrize("kind", ["sqlite"])
+    def test_django_tasks_have_delay_on_commit(django_project):
+        django_project.evaluate("tasks.add.delay_on_commit(2, 3)")
+
+        assert [task.name for task in django_project.queue.list()] == ["shop.tasks.add"]
 
 
 @pytest.mark.heavy
@@ -106,6 +127,6 @@ def test_flask_worker_serves_celery_tasks(tmp_path, options):
         project.await_idle()
 
         assert project.queue.get(ids["native"]).output == "Hello, Ada"
-        for name in ("plain", "isolated"):
+        for name in ("plain", "isolated", "bare"):
             result = project.evaluate(f"browser.get('/result/{ids[name]}').json")
             assert result == {"state": "SUCCESS", "value": "Hello, Ada"}

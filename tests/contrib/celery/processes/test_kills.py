@@ -32,15 +32,17 @@ CHAIN_COUNT = CHAINS_PER_KILL * len(TRAPS)
 
 
 class Workflows:
-    """Sends chains to the app `workflows`, and kills the processes that run them."""
+    """Sends chains to the app `workflows`, and kills the processes that run them.
+
+    Every other kill takes down the whole worker, and the others take one child of its pool.
+    """
 
     def __init__(self, project, options):
         self.project = project
         self._options = options
-        self._is_supervised = any(option.startswith("--processes") for option in options)
         self._result_ids = []
         self._killed_ids = []
-        self.worker = project.start_worker(*options)
+        self.worker = project.start_celery("worker", *options)
 
     def set_trap(self, place, label="kill"):
         name = f"trap-{place}-{label}"
@@ -51,19 +53,20 @@ class Workflows:
         for _ in range(CHAINS_PER_KILL):
             self._result_ids.append(self.project.send(f"workflow({len(self._result_ids)})"))
 
-    def kill_trapped(self, trap):
+    def kill_trapped(self, trap, *, whole_worker):
         trapped = self.project.await_event("trapped", trap=trap)
-        os.kill(trapped["pid"], signal.SIGKILL)
         self._killed_ids.append(trapped["id"])
-        if not self._is_supervised:
-            assert self.worker.wait() == -signal.SIGKILL
-            self.worker = self.project.start_worker(*self._options)
+        if whole_worker:
+            self.worker.kill_with_children()
+            self.worker = self.project.start_celery("worker", *self._options)
+        else:
+            os.kill(trapped["pid"], signal.SIGKILL)
 
     def kill_at_each(self, places):
         for place in places:
             trap = self.set_trap(place)
             self.send_chains()
-            self.kill_trapped(trap)
+            self.kill_trapped(trap, whole_worker=len(self._killed_ids) % 2 == 0)
 
     def check_results(self):
         results = [self.project.await_result(each) for each in self._result_ids]
@@ -78,7 +81,7 @@ class Workflows:
             "workflows.collect": CHAIN_COUNT,
             "workflows.finish": CHAIN_COUNT,
         }
-        lost_ids = {celery_id_of(task) for task in tasks if task.lost_count}
+        lost_ids = {celery_id_of(task) for task in tasks if task.retry_count}
         assert len(self._killed_ids) == len(TRAPS)
         assert lost_ids >= set(self._killed_ids)
 
@@ -94,13 +97,12 @@ def celery_id_of(task):
 @pytest.mark.parametrize(
     ("kind", "backend", "options"),
     [
-        ("sqlite", "redis", "--threads=4"),
-        heavy("sqlite", "queue", "--threads=4"),
-        heavy("sqlite", "file", "--processes=2"),
-        heavy("sqlite", "queue", "--processes=2"),
-        heavy("seaweed", "queue", "--threads=4"),
-        heavy("postgres", "queue", "--threads=4"),
-        heavy("postgres", "redis", "--processes=2 --threads=4"),
+        ("sqlite", "redis", "-c4"),
+        heavy("sqlite", "queue", "-c4"),
+        heavy("sqlite", "file", "-c2"),
+        heavy("seaweed", "queue", "-c4"),
+        heavy("postgres", "queue", "-c4"),
+        heavy("postgres", "redis", "-c4"),
     ],
 )
 def test_ten_kills_lose_no_chain_or_chord(request, tmp_path, kind, backend, options):
@@ -126,8 +128,7 @@ def test_ten_kills_and_a_store_outage_lose_no_chain_or_chord(request, tmp_path, 
         running_store(request, kind, tmp_path, can_fail=True) as store,
         Project(tmp_path, "workflows", store.url, **store.variables) as project,
     ):
-        # With one thread each, two trapped tasks are in different processes.
-        workflows = Workflows(project, ["--processes=2"])
+        workflows = Workflows(project, ["-c2"])
         workflows.kill_at_each(TRAPS[1:5])
         survivor = workflows.set_trap("first_step", "outage")
         victim = workflows.set_trap("first_step")
@@ -136,7 +137,7 @@ def test_ten_kills_and_a_store_outage_lose_no_chain_or_chord(request, tmp_path, 
         project.await_event("trapped", trap=victim)
 
         with store.outage():
-            workflows.kill_trapped(victim)
+            workflows.kill_trapped(victim, whole_worker=False)
             project.open_gate(survivor)
             # The task has tried to send its chord, and the store's own retries are used up.
             workflows.worker.await_log("The task is waiting for the store")

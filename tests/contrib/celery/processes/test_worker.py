@@ -1,11 +1,16 @@
-"""A Celery app's worker: its threads, queues, signals and time limits, its shutdown and kills."""
+"""`buquet worker` starts Celery's worker, and translates its own options."""
 
 import json
+import os
+import re
 import signal
+from urllib.request import ProxyHandler, build_opener
 
+import psutil
 import pytest
 
-from tests.contrib.celery.processes.projects import Project
+from tests.contrib.celery.processes.comparison import LOADER
+from tests.contrib.celery.processes.projects import APPS, Project
 from tests.support.processes import await_true, is_gone
 
 pytestmark = pytest.mark.long
@@ -17,162 +22,177 @@ def project(tmp_path):
         yield project
 
 
-@pytest.fixture(scope="module")
-def served(tmp_path_factory):
-    """A project with a running worker, for tests that leave the worker as it is."""
-    with Project(tmp_path_factory.mktemp("served"), "plain") as project:
-        project.start_worker()
-        yield project
-
-
 def signals_in(project, pid):
     return [event["name"] for event in project.events("signal", pid=pid)]
 
 
-def kill_during_run(project, celery_id, *, number=1):
+def pid_of_next_call(project):
+    return project.await_result(project.send("whereabouts.s()")).value["pid"]
+
+
+def test_worker_has_one_child_sends_celerys_signals_and_logs_no_result(project):
     worker = project.start_worker()
-    project.await_event("started", id=celery_id, number=number)
-    worker.popen.kill()
-    assert worker.wait() == -signal.SIGKILL
+
+    child = pid_of_next_call(project)
+    _, link = project.await_result(project.send("make_link.s()"))
+    [record] = project.queue.workers()
+    worker.stop()
+
+    assert record.threads == 1
+    assert signals_in(project, worker.popen.pid) == [
+        "celeryd_init",
+        "worker_init",
+        "celeryd_after_setup",
+        "worker_ready",
+        "worker_shutting_down",
+        "worker_shutdown",
+    ]
+    assert signals_in(project, child) == ["worker_process_init", "worker_process_shutdown"]
+    assert link not in worker.log
+    assert "differently" not in worker.log
 
 
-def test_soft_time_limit_interrupts_a_task_in_a_thread(served):
-    call = served.send("poll_until_soft_limit.s()")
+def test_processes_are_one_pool_with_health_files_metrics_and_max_tasks(project):
+    health_file = project.folder / "alive"
+    options = f"--health-file={health_file}", "--metrics-port=0", "--max-tasks=1"
+    supervisor = project.start_worker("--processes=2", *options)
+    calls = [project.send("hold.s('both')") for _ in range(2)]
+    first_children = {project.await_event("started", id=call)["pid"] for call in calls}
+    project.open_gate("both")
 
-    assert served.await_result(call) == ("SUCCESS", "cleaned up")
+    later_child = pid_of_next_call(project)
+    supervisor.await_log("Process 2 is not needed")
+    await_true(health_file.exists)
+    project.await_idle()
+    [address] = re.findall(r"http://\S+/metrics", supervisor.log)
+    with build_opener(ProxyHandler({})).open(address, timeout=60) as page:
+        metrics = page.read().decode()
+    supervisor.stop()
 
-
-def test_soft_time_limit_interrupts_the_sleep_of_an_isolated_task(served):
-    call = served.send("sleep_until_soft_limit.s()")
-
-    assert served.await_result(call) == ("SUCCESS", "cleaned up")
-
-
-def test_uncaught_soft_time_limit_of_a_call_fails_it(served):
-    call = served.send("hold.s('never opened').set(soft_time_limit=2)")
-
-    assert served.await_result(call) == ("FAILURE", "SoftTimeLimitExceeded")
-
-
-def test_revoke_with_terminate_stops_an_isolated_task(project):
-    project.start_worker("--lease=6s")  # it learns of the revocation with its next heartbeat
-    call = project.send("sleep_in_child.s()")
-    child = project.await_event("started", id=call)["pid"]
-
-    project.evaluate(f"app.AsyncResult({call!r}).revoke(terminate=True)")
-
-    assert project.await_result(call) == ("REVOKED", "TaskRevokedError")
-    await_true(lambda: is_gone(child))
-    project.await_event("revoked", id=call)
-    assert project.await_result(project.send("isolated_whereabouts.s()")).state == "SUCCESS"
-    assert len(project.events("started", id=call)) == 1
-
-
-def test_queue_name_serves_a_queue_that_no_route_declares(project):
-    elsewhere = project.send("whereabouts.s()")
-    threaded = project.send("whereabouts.s().set(queue='adhoc')")
-    isolated = project.send("isolated_whereabouts.s().set(queue='adhoc')")
-
-    worker = project.start_worker("--queue-name=adhoc", "--burst")
-
-    assert worker.wait() == 0
-    assert project.result(threaded) == ("SUCCESS", {"pid": worker.popen.pid, "queue": "adhoc"})
-    state, in_child = project.result(isolated)
-    assert (state, in_child["queue"]) == ("SUCCESS", "adhoc")
-    assert in_child["pid"] != worker.popen.pid
-    assert project.result(elsewhere).state == "PENDING"
-
-
-def test_worker_has_one_thread_by_default(served):
-    assert served.await_result(served.send("add.s(1, 2)")) == ("SUCCESS", 3)
-
-    await_true(served.queue.workers)
-    assert [worker.threads for worker in served.queue.workers()] == [1]
+    assert len({*first_children, later_child}) == 3
+    assert len(project.events("signal", name="worker_ready")) == 1
+    assert re.search(r'^buquet_\w+\{.*"hold".*\} 2\.0$', metrics, re.MULTILINE)
 
 
 @pytest.mark.parametrize(
-    ("options", "settings"),
+    ("options", "settings", "process_count"),
     [
-        pytest.param(["--threads=3"], {}, id="option"),
-        pytest.param([], {"worker_pool": "threads", "worker_concurrency": 3}, id="worker_pool"),
+        pytest.param(["--threads=3"], {}, 1, id="threads"),
+        pytest.param([], {"worker_concurrency": 3}, 3, id="worker_concurrency"),
+        pytest.param(
+            [],
+            {"worker_pool": "threads", "worker_concurrency": 3},
+            1,
+            id="worker_pool",
+            marks=pytest.mark.heavy,
+        ),
     ],
 )
-def test_worker_runs_tasks_in_several_threads_on_request(project, options, settings):
+def test_worker_runs_several_calls_on_request(project, options, settings, process_count):
     project.start_worker(*options, SETTINGS=json.dumps(settings))
 
     for _ in range(3):
         project.send("hold.s('never opened')")
 
     project.await_event("started", number=3)
-    assert len({event["thread"] for event in project.events("started")}) == 3
-    await_true(project.queue.workers)
-    assert [worker.threads for worker in project.queue.workers()] == [3]
+    assert len({event["pid"] for event in project.events("started")}) == process_count
 
 
-def test_worker_signals_are_sent_in_the_worker_and_in_an_isolated_child(project):
+def test_burst_serves_a_queue_that_no_route_declares_and_finishes_chains(project):
+    elsewhere = project.send("whereabouts.s()")
+    chain = project.send("add.s(1, 2).set(queue='adhoc') | whereabouts.si().set(queue='adhoc')")
+
+    worker = project.start_worker("--queue-name=adhoc", "--burst")
+
+    assert worker.wait() == 0
+    assert project.result(chain).value["queue"] == "adhoc"
+    assert project.result(elsewhere).state == "PENDING"
+
+
+def test_unchanged_app_leaves_a_queue_that_only_a_route_names(tmp_path):
+    with Project(tmp_path, "unchanged", **LOADER) as project:
+        routed = project.send("render.s()")
+        plain = project.send("add.s(1, 2)")
+
+        assert project.start_worker("--burst").wait() == 0
+
+        assert project.result(plain) == ("SUCCESS", 3)
+        assert project.result(routed).state == "PENDING"
+
+
+def test_program_can_run_several_bursts_on_celerys_worker(project):
+    program = """
+import os, plain
+for _ in range(2):
+    result = plain.whereabouts.delay()
+    assert plain.app.worker.run(burst=True).done["completed"] == 1
+    assert result.get()["pid"] != os.getpid()
+"""
+    project.run("-c", program)
+
+
+def test_any_revoke_stops_an_isolated_task_even_with_threads(project):
+    project.start_worker("--threads=2", SLEEP_OPTIONS='{"isolate": true}')
+    call = project.send("sleep.s()")
+    child = project.await_event("started", id=call)["pid"]
+
+    project.evaluate(f"app.AsyncResult({call!r}).revoke()")
+
+    await_true(lambda: is_gone(child))
+    assert project.await_result(call) == ("REVOKED", "TaskRevokedError")
+
+
+def test_settings_without_effect_cause_one_warning(project):
+    settings = {"worker_send_task_events": True, "task_time_limit": 60}
+
+    worker = project.start_worker("--threads=2", "--burst", SETTINGS=json.dumps(settings))
+
+    assert worker.wait() == 0
+    [warning] = [line for line in worker.log.splitlines() if "works differently" in line]
+    assert "worker_send_task_events" in warning
+    assert "Time limits" in warning
+
+
+def test_sigterm_to_all_processes_lets_a_call_finish(project):
     worker = project.start_worker()
+    call = project.send("hold.s('finish')")
+    child = project.await_event("started", id=call)["pid"]
 
-    child = project.await_result(project.send("isolated_whereabouts.s()")).value["pid"]
+    os.kill(child, signal.SIGTERM)
+    worker.popen.terminate()
+    worker.await_log("has 1d to finish")
+    project.open_gate("finish")
+
+    assert worker.wait() == 0
+    assert project.result(call) == ("SUCCESS", {"retries": 0})
+
+
+def test_end_of_the_grace_period_fails_a_call_unless_it_has_acks_late(project):
+    worker = project.start_worker("--grace=1s", SETTINGS='{"worker_concurrency": 2}')
+    early = project.send("hold.s('never opened').on_error(record_error.s())")
+    late = project.send("hold_late.s('never opened').on_error(record_error.s())")
+    project.await_event("started", number=2)
+    children = psutil.Process(worker.popen.pid).children()
+
     worker.stop()
 
-    setup = ["celeryd_init", "worker_init", "celeryd_after_setup", "worker_process_init"]
-    assert signals_in(project, worker.popen.pid) == [
-        *setup,
-        "worker_ready",
-        "worker_process_shutdown",
-        "worker_shutdown",
+    assert all(is_gone(child.pid) for child in children)
+    assert project.result(early) == ("FAILURE", "WorkerLostError")
+    assert [(event["id"], event["error"]) for event in project.events("errback")] == [
+        (early, "WorkerLostError")
     ]
-    assert signals_in(project, child) == [*setup, "worker_process_shutdown"]
-
-
-def test_sigterm_requeues_a_long_task_after_the_grace_period(project):
-    worker = project.start_worker("--grace=1s")
-    call = project.send("hold.s('finish').on_error(record_error.s())")
-    project.await_event("started", id=call)
-
-    worker.stop()
-
-    [task] = project.tasks_of(call)
+    [task] = project.tasks_of(late)
     assert (task.status, task.retry_count) == ("pending", 0)
-    assert project.result(call).state == "PENDING"
-    project.open_gate("finish")
-    project.start_worker()
-    assert project.await_result(call) == ("SUCCESS", {"retries": 0})
-    assert not project.events("errback")
 
 
-def test_task_of_killed_workers_runs_again_three_times_and_then_fails(project):
-    call = project.send("hold.s('never opened').on_error(record_error.s())")
+def test_reload_restarts_celerys_worker_with_the_new_code(tmp_path):
+    source = tmp_path / "edited.py"
+    source.write_text((APPS / "plain.py").read_text())
+    with Project(tmp_path, "edited") as project:
+        project.start_worker("--reload")
+        assert project.await_result(project.send("add.s(2, 3)")) == ("SUCCESS", 5)
 
-    for number in (1, 2, 3, 4):
-        kill_during_run(project, call, number=number)
-    worker = project.start_worker()
+        source.write_text(source.read_text().replace("left + right", "left * right * 10"))
+        project.await_event("signal", name="worker_ready", number=2)
 
-    assert project.await_result(call) == ("FAILURE", "WorkerLostError")
-    project.await_event("errback", id=call)
-    worker.stop()
-    assert [event["error"] for event in project.events("errback")] == ["WorkerLostError"]
-    assert len(project.events("started", id=call)) == 4
-
-
-@pytest.mark.parametrize(
-    "sending",
-    [
-        pytest.param("hold_once.apply_async(['finish'], link_error=record_error.s())", id="task"),
-        pytest.param(
-            "Celery(set_as_current=False).send_task("
-            "'hold_once', ['finish'], link_error=record_error.s())",
-            id="from an app without the task",
-        ),
-    ],
-)
-def test_task_with_max_retries_zero_never_runs_twice(project, sending):
-    call = project.evaluate(f"{sending}.id")
-
-    kill_during_run(project, call)
-    project.open_gate("finish")
-    project.start_worker()
-
-    assert project.await_result(call) == ("FAILURE", "WorkerLostError")
-    assert project.await_event("errback", id=call)["error"] == "WorkerLostError"
-    assert len(project.events("started", id=call)) == 1
+        assert project.await_result(project.send("add.s(2, 3)")) == ("SUCCESS", 60)

@@ -34,6 +34,12 @@ def greet_in_child(name):
     return f"{current_app.config['GREETING']}, {name}"
 
 
+@shared_task(ignore_result=False, base=Task)
+def greet_without_base_class(name):
+    """Rely on the worker for the application context."""
+    return f"{current_app.config['GREETING']}, {name}"
+
+
 @buquet.task
 def greet_natively(name: str) -> str:
     return f"{current_app.config['GREETING']}, {name}"
@@ -54,6 +60,7 @@ def create_app():
         return {
             "plain": greet.delay(name).id,
             "isolated": greet_in_child.delay(name).id,
+            "bare": greet_without_base_class.delay(name).id,
             "native": greet_natively.submit(name).id,
         }
 

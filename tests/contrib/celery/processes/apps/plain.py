@@ -1,5 +1,6 @@
 """An app without a framework. The variable SETTINGS may hold more settings, as JSON."""
 
+import ctypes
 import json
 import os
 import threading
@@ -14,7 +15,6 @@ from buquet.contrib.celery import Celery
 app = Celery("plain", broker=os.environ["OLD_BROKER_URL"])
 app.conf.update(json.loads(os.environ.get("SETTINGS", "{}")))
 
-ISOLATED = {"isolate": True}
 AN_HOUR = 3600
 
 
@@ -34,6 +34,7 @@ for worker_signal in (
     signals.celeryd_after_setup,
     signals.worker_process_init,
     signals.worker_ready,
+    signals.worker_shutting_down,
     signals.worker_process_shutdown,
     signals.worker_shutdown,
 ):
@@ -65,11 +66,6 @@ def whereabouts(self):
     return {"pid": os.getpid(), "queue": self.request.delivery_info["routing_key"]}
 
 
-@app.task(bind=True, buquet=ISOLATED)
-def isolated_whereabouts(self):
-    return {"pid": os.getpid(), "queue": self.request.delivery_info["routing_key"]}
-
-
 def _hold(task, gate):
     record("started", id=task.request.id, thread=threading.get_ident())
     await_gate(gate)
@@ -77,30 +73,28 @@ def _hold(task, gate):
 
 
 hold = app.task(_hold, name="hold", bind=True)
-# Celery would add a shared task to every app in the process.
-hold_once = app.task(_hold, name="hold_once", bind=True, shared=False, buquet={"max_retries": 0})
+hold_late = app.task(_hold, name="hold_late", bind=True, acks_late=True)
 
 
-@app.task(bind=True, buquet=ISOLATED)
-def sleep_in_child(self):
+@app.task(bind=True, buquet=json.loads(os.environ.get("SLEEP_OPTIONS", "{}")))
+def sleep(self):
     record("started", id=self.request.id)
-    time.sleep(AN_HOUR)
-
-
-@app.task(soft_time_limit=2)
-def poll_until_soft_limit():
-    try:
-        await_gate("never opened")
-    except SoftTimeLimitExceeded:
-        return "cleaned up"
-
-
-@app.task(soft_time_limit=2, buquet=ISOLATED)
-def sleep_until_soft_limit():
     try:
         time.sleep(AN_HOUR)
     except SoftTimeLimitExceeded:
-        return "cleaned up"
+        record("interrupted", id=self.request.id)
+        time.sleep(AN_HOUR)
+
+
+@app.task(bind=True)
+def hold_gil(self, seconds):
+    record("started", id=self.request.id)
+    ctypes.PyDLL(None).sleep(seconds)
+
+
+@app.task
+def make_link():
+    return "https://shop.example/reset/" + "s3cr3t"
 
 
 @app.task

@@ -41,9 +41,7 @@ if os.environ.get("DISABLES_LOGGERS"):
 
 
 def declare(name, function, **options):
-    """Declare a task twice: to run in a thread, and in a child process."""
-    app.task(function, name=f"threaded.{name}", bind=True, **options)
-    app.task(function, name=f"isolated.{name}", bind=True, buquet={"isolate": True}, **options)
+    app.task(function, name=f"reporting.{name}", bind=True, **options)
 
 
 def fail(task):

@@ -1,6 +1,5 @@
 """An app that knows nothing of buquet. The variable SETTINGS may hold more settings, as JSON."""
 
-import ctypes
 import json
 import os
 import threading
@@ -123,14 +122,7 @@ def sleep(self):
     try:
         time.sleep(AN_HOUR)
     except SoftTimeLimitExceeded:
-        record("interrupted", id=self.request.id)
-    return "cleaned up"
-
-
-@app.task(bind=True)
-def hold_gil(self, seconds):
-    record("started", id=self.request.id)
-    ctypes.PyDLL(None).sleep(seconds)
+        return "cleaned up"
 
 
 def _reject_once(task):

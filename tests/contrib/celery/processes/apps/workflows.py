@@ -13,8 +13,7 @@ app = Celery(
     "workflows", broker=os.environ["OLD_BROKER_URL"], backend=os.environ.get("RESULT_BACKEND")
 )
 
-# By chance, more than three of the kills may hit the same task.
-step = app.task(buquet={"max_retries": 20})
+app.conf.update(task_acks_late=True, task_reject_on_worker_lost=True, worker_lost_wait=0.5)
 
 
 def pass_trap(place):
@@ -27,25 +26,25 @@ def pass_trap(place):
             return
 
 
-@step
+@app.task
 def begin(number):
     pass_trap("first_step")
     return number * 1000
 
 
-@step
+@app.task
 def multiply(number, factor):
     pass_trap("part")
     return number * factor + factor
 
 
-@step
+@app.task
 def collect(parts):
     pass_trap("body")
     return parts
 
 
-@step
+@app.task
 def finish(parts, number):
     return {"number": number, "parts": parts}
 

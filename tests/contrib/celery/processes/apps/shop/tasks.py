@@ -25,4 +25,5 @@ def count_stock(place):
 @tasks.task
 def add_natively(left: int, right: int) -> str:
     """Call a Celery task from one of buquet's own, and return the id of its result."""
+    record("added natively")
     return add.delay(left, right).id
