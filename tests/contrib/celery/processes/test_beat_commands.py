@@ -1,0 +1,109 @@
+"""`celery beat`, `--beat` and `buquet worker` send an app's schedule, alone or together."""
+
+import json
+import os
+
+import pytest
+
+from tests.contrib.celery.processes.comparison import SIDES, project_on
+from tests.contrib.celery.processes.projects import APPS, Project
+from tests.released import RELEASES
+from tests.released.code import released_package
+from tests.support.processes import await_true
+
+pytestmark = pytest.mark.long
+
+WORKER = ("worker", "--without-mingle", "--without-gossip", "-c1")
+INTERVAL_SECONDS = 2
+
+
+def settings_with(task, *args):
+    entry = {"task": task, "schedule": INTERVAL_SECONDS, "args": args}
+    return json.dumps({"beat_schedule": {"often": entry}})
+
+
+@pytest.mark.parametrize("side", SIDES)
+@pytest.mark.parametrize("is_embedded", [False, True], ids=["beat", "--beat"])
+def test_beat_sends_an_unchanged_apps_schedule(tmp_path, side, is_embedded):
+    with project_on(side, tmp_path, "unchanged", SETTINGS=settings_with("hold", "open")) as project:
+        project.open_gate("open")
+        processes = [project.start_celery(*WORKER, *(["--beat"] if is_embedded else []))]
+        if not is_embedded:
+            processes.append(project.start_celery("beat"))
+
+        project.await_event("started", number=2)
+
+        for process in processes:
+            process.stop()
+            assert "ERROR" not in process.log
+
+
+def await_more_ticks(project, number=3):
+    project.await_event("tick", number=len(project.events("tick")) + number)
+
+
+def test_all_kinds_of_scheduler_and_the_last_release_send_each_run_once(tmp_path):
+    old = {"PYTHONPATH": os.pathsep.join([str(released_package(RELEASES[-1])), str(APPS)])}
+    with Project(tmp_path, "plain", SETTINGS=settings_with("plain.tick")) as project:
+        project.start_worker(**old)
+        project.await_event("tick")
+
+        project.start_worker()
+        project.start_celery("beat")
+        project.start_celery(*WORKER, "--beat")
+        project.await_event("signal", name="worker_ready", number=3)
+        await_more_ticks(project)
+        project.start_worker(**old)  # it takes the schedule back, for a moment
+        project.await_event("signal", name="worker_ready", number=4)
+        await_more_ticks(project)
+
+        sent = [task for task in project.queue.list(task_type="plain.tick") if task.attempt]
+        intervals = [task.available_at.timestamp() // INTERVAL_SECONDS for task in sent]
+        assert len(intervals) == len(set(intervals))
+        assert project.queue.schedules.get("often").beat is not None
+        listed = project.run("-m", "buquet", "schedule", "list").stdout.split("\t")
+        assert (listed[0], listed[1], listed[3]) == ("often", "every 2s", "plain.tick\n")
+
+
+def test_stopping_worker_sends_the_schedule_until_its_long_task_ends(tmp_path):
+    with Project(tmp_path, "plain", SETTINGS=settings_with("plain.tick")) as project:
+        worker = project.start_worker()
+        call = project.send("hold.s('gate')")
+        project.await_event("started", id=call)
+
+        worker.popen.terminate()
+        waiting = len(list(project.queue.list("pending")))
+        await_true(lambda: len(list(project.queue.list("pending"))) >= waiting + 3, 60)
+
+        project.open_gate("gate")
+        assert worker.wait() == 0
+
+
+def test_burst_runs_the_due_entries(tmp_path):
+    with Project(tmp_path, "plain", SETTINGS=settings_with("plain.tick")) as project:
+        project.start_worker("--burst").wait()
+        ticks_before = len(project.events("tick"))
+        next_run_at = project.queue.schedules.get("often").next_run(project.queue.now())
+        await_true(lambda: project.queue.now() > next_run_at)
+
+        project.start_worker("--burst").wait()
+
+        assert len(project.events("tick")) > ticks_before
+
+
+@pytest.mark.parametrize("side", SIDES)
+def test_django_celery_beat_and_results_work(tmp_path, side):
+    with project_on(side, tmp_path, "with_packages") as project:
+        project.evaluate("migrate()")
+        project.start_celery(*WORKER)
+        project.start_celery("beat", "--scheduler=django_celery_beat.schedulers:DatabaseScheduler")
+
+        project.await_event("tick", source="settings", number=2)
+        project.evaluate("add_periodic_task()")
+        chord = project.send("celery.chord([divide.s(4, 2), divide.s(9, 3)], total.s())")
+        failed = project.send("divide.s(1, 0).set(argsrepr='hidden')")
+
+        project.await_event("tick", source="admin", number=2)
+        assert project.await_result(chord) == ("SUCCESS", 5)
+        assert project.await_result(failed) == ("FAILURE", "ZeroDivisionError")
+        assert project.evaluate(f"row_of({failed!r})") == ["divide", "FAILURE", '"hidden"']
