@@ -22,7 +22,7 @@ from kombu.exceptions import EncodeError
 from buquet.concurrency.backoff import backoff_seconds
 from buquet.contrib.celery import failures, hiding, records
 from buquet.contrib.celery.attempt import Attempt, current_attempt, waiting_out_outages
-from buquet.contrib.celery.encoding import decode, encode
+from buquet.contrib.celery.encoding import decode, decode_call, encode
 from buquet.contrib.celery.records import Record
 from buquet.core.calls import SHOWN_KEY
 from buquet.core.model import Task, TaskStatus
@@ -50,6 +50,10 @@ class Backend(BaseBackend):  # type: ignore[misc]  # Celery has no types
         is_accepted = not accepted.isdisjoint({conf.result_serializer, content_type})
         serializer = conf.result_serializer if is_accepted else "json"
         super().__init__(app, **options | {"serializer": serializer, "accept": accepted})
+
+    def as_uri(self, *_: Any, **__: Any) -> str:
+        """Return the name for the banner of `celery worker`."""
+        return "buquet"
 
     def wait_for(
         self,
@@ -155,7 +159,9 @@ class Backend(BaseBackend):  # type: ignore[misc]  # Celery has no types
                 raise
             meta = {name: meta[name] for name in ("status", "date_done", "at") if name in meta}
             # The task succeeds, but `get` raises. In a chain, later steps would raise too.
-            if meta["status"] in states.READY_STATES and not attempt.request.get("chain"):
+            # The stored request tells, since Celery 5.3 removes the next step from its own.
+            has_next_step = decode_call(self.app, task.input).get("request", {}).get("chain")
+            if meta["status"] in states.READY_STATES and not has_next_step:
                 meta |= {"status": states.FAILURE, "result": self.prepare_exception(error, "json")}
             return encode(meta)
 

@@ -7,6 +7,7 @@ import pytest
 
 from tests.contrib.celery.processes.comparison import SIDES, project_on
 from tests.contrib.celery.processes.projects import APPS, Project
+from tests.contrib.celery.processes.stores import running_store
 from tests.released import RELEASES
 from tests.released.code import released_package
 from tests.support.processes import await_true
@@ -36,6 +37,21 @@ def test_beat_sends_an_unchanged_apps_schedule(tmp_path, side, is_embedded):
         for process in processes:
             process.stop()
             assert "ERROR" not in process.log
+
+
+@pytest.mark.parametrize("kind", ["seaweed", "postgres"])
+def test_embedded_beat_reconnects_to_the_store_after_its_fork(request, tmp_path, kind):
+    settings = settings_with("plain.tick")
+    with (
+        running_store(request, kind, tmp_path) as store,
+        Project(tmp_path, "plain", store.url, SETTINGS=settings, **store.variables) as project,
+    ):
+        worker = project.start_celery(*WORKER, "--beat")
+
+        project.await_event("tick", number=2)
+
+        worker.stop()
+        assert "Could not" not in worker.log
 
 
 def await_more_ticks(project, number=3):
@@ -93,7 +109,7 @@ def test_burst_runs_the_due_entries(tmp_path):
 
 @pytest.mark.parametrize("side", SIDES)
 def test_django_celery_beat_and_results_work(tmp_path, side):
-    with project_on(side, tmp_path, "with_packages") as project:
+    with project_on(side, tmp_path, "with_packages", RESULT_BACKEND="") as project:
         project.evaluate("migrate()")
         project.start_celery(*WORKER)
         project.start_celery("beat", "--scheduler=django_celery_beat.schedulers:DatabaseScheduler")

@@ -8,6 +8,7 @@ from django.conf import settings
 from django.core.management import call_command
 from events import record
 
+os.environ["DJANGO_SETTINGS_MODULE"] = __name__  # which turns on Celery's support for Django
 settings.configure(
     INSTALLED_APPS=["django_celery_beat", "django_celery_results"],
     DATABASES={
