@@ -123,9 +123,19 @@ def keep_metrics_in_shared_files() -> None:
     pid = os.getpid()
 
     def name() -> str:
+        if os.getpid() in _number_by_fork:
+            return f"{number}-{_number_by_fork[os.getpid()]}"
         return number if os.getpid() == pid else str(os.getpid())  # a handler may have forked
 
     values.ValueClass = values.MultiProcessValue(name)
+
+
+_number_by_fork: dict[int, int] = {}
+
+
+def number_this_fork(number: int) -> None:
+    """Have a child of a worker's pool continue with the files of the child that it replaces."""
+    _number_by_fork[os.getpid()] = number
 
 
 def keep_metrics_in_memory() -> None:

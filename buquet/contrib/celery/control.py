@@ -10,6 +10,7 @@ import celery.app.control
 from attrs import frozen
 from celery import platforms, states
 from celery.worker import state
+from kombu.exceptions import ContentDisallowed
 from kombu.matcher import match
 
 from buquet.contrib.celery import records
@@ -92,7 +93,10 @@ def _describe_calls(app: Any, tasks: list[Task], node: str) -> Iterator[dict[str
     for task in tasks:
         if records.ID_HEADER not in task.headers:  # a native task
             continue
-        request = request_of(app.tasks.get(task.name) or _UnknownTask(app, task.name), task)
+        try:
+            request = request_of(app.tasks.get(task.name) or _UnknownTask(app, task.name), task)
+        except ContentDisallowed:
+            continue
         yield {
             "id": request["id"],
             "name": request.get("shadow") or request["task"],

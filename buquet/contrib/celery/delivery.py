@@ -13,7 +13,6 @@ from buquet.contrib.celery.attempt import Attempt
 
 _CANVAS_FIELDS = ("callbacks", "errbacks", "chain", "chord")
 _TIME_FIELDS = ("eta", "expires")
-_PROPERTY_FIELDS = ("correlation_id", "reply_to")
 
 _numbers = count()
 
@@ -27,14 +26,13 @@ class Delivery(Message):  # type: ignore[misc]  # kombu has no types
     def __init__(self, attempt: Attempt) -> None:
         fields = attempt.request.copy()
         canvas = {name: fields.pop(name, None) for name in _CANVAS_FIELDS}
-        properties = {name: fields[name] for name in _PROPERTY_FIELDS if name in fields}
         self.times = {name: fields.pop(name, None) for name in _TIME_FIELDS}
         """buquet has enforced these by the store's clock, so Celery's strategy must not."""
         # Without a content type, Celery takes the body as it is.
         super().__init__(
             (fields.pop("args"), fields.pop("kwargs"), canvas),
             delivery_info=fields.pop("delivery_info"),
-            properties=properties | fields.pop("properties"),
+            properties=fields.pop("properties"),
         )
         self.headers = fields
         self.attempt = attempt

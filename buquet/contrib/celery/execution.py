@@ -9,10 +9,10 @@ from typing import Any
 
 from attrs import frozen
 from celery import exceptions, states
-from celery.app import trace
 from celery.app.task import Context
 from celery.result import denied_join_result
 from celery.worker import state
+from kombu.exceptions import ContentDisallowed
 
 from buquet.contrib.celery import failures, pool, records
 from buquet.contrib.celery.attempt import Attempt, running
@@ -36,8 +36,12 @@ from buquet.errors import (
 from buquet.events.hooks import submit_scope
 from buquet.worker import TaskContext
 
-CRASH_RETRIES = 3
-"""How many times a task with `acks_late` runs again because its worker was killed."""
+CRASH_RETRIES = 20
+"""How many times a task with `acks_late` runs again because its process was killed. Celery has no
+such limit, so this one only ends a task that kills every process that runs it."""
+
+LOGGER_NAMES = ("celery.app.trace", "celery.worker.request")
+"""Where Celery logs the errors of a task, and those of its process."""
 
 _REPEATABLE_TASKS = (CHORD_JOIN, "celery.accumulate")
 """Celery's own steps of a chord, which only pass results on."""
@@ -75,7 +79,7 @@ class TaskRunner:
         is_join = function.name == CHORD_JOIN
         kills = failures.kill_count(task)
         if kills > allowed_kills(function) and not is_join:
-            raise exceptions.WorkerLostError(f"Its process has died {count(kills, 'time')}.")
+            raise exceptions.WorkerLostError(f"{failures.HAS_DIED} {count(kills, 'time')}.")
         request = request_of(function, task)
         attempt = Attempt(function.app, context, request, request["id"])
         running.set(attempt)
@@ -140,7 +144,7 @@ def _raise_unless_completed(delivery: Delivery, function: Any) -> None:
     is_order = isinstance(error, RetryableError | RescheduleError | HandlerOutdated)
     if is_order or not isinstance(error, Exception):
         error = PermanentError(repr(error))
-    if isinstance(error, function.throws or ()) or _can_celery_log():
+    if isinstance(error, function.throws or ()) or all(map(_can_log, LOGGER_NAMES)):
         mark_as_logged(error)
     _report_handled_failure(attempt)
     raise error
@@ -155,9 +159,9 @@ def _report_handled_failure(attempt: Attempt) -> None:
             attempt.context.report_progress(0, states.FAILURE, data=data)
 
 
-def _can_celery_log() -> bool:
-    """Return whether Celery's errors reach a log handler. `dictConfig` may have disabled them."""
-    logger: logging.Logger | None = logging.getLogger(trace.__name__)
+def _can_log(name: str) -> bool:
+    """Return whether a logger's errors reach a handler. `dictConfig` may have disabled it."""
+    logger: logging.Logger | None = logging.getLogger(name)
     if logger and not logger.isEnabledFor(logging.ERROR):
         return False
     while logger:
@@ -174,7 +178,10 @@ def report_end(function: Any, task: Task) -> None:
     is_withdrawn = task.scheduled_for and task.cancelled_at and not task.attempt
     if error is None or is_withdrawn:
         return
-    request = Context(request_of(function, task))
+    try:
+        request = Context(request_of(function, task))
+    except ContentDisallowed:  # its errbacks are in the part that the app refuses to read
+        return
     with failures.closing_new_django_connections():
         if function.name == CHORD_JOIN:
             failures.fail_chord(function.app, request, error)

@@ -18,6 +18,11 @@ from buquet.errors import RetryableError
 
 CHORD_JOIN = "celery.chord_unlock"
 
+HAS_DIED = "Its process has died"
+
+_ERRORS_OF_BUQUET = ("worker lost:", "timeout:", "RetryableError:", f"WorkerLostError: {HAS_DIED}")
+"""How a task's error begins if buquet has ended the task without Celery's knowledge."""
+
 
 class Retry(RetryableError):
     """Asks for the attempt that `self.retry` has planned."""
@@ -45,7 +50,10 @@ def retry_count(task: Task) -> int:
 
 def has_celery_handled_failure(task: Task) -> bool:
     """Return whether Celery saw the last attempt's exception, and so has run its failure hooks."""
-    return has_celery_reported(task, states.FAILURE)
+    if not task.is_input_forgotten:
+        return has_celery_reported(task, states.FAILURE)
+    # The task's progress is forgotten too, so only its error can tell.
+    return not str(task.last_error).startswith(_ERRORS_OF_BUQUET)
 
 
 def has_celery_reported(task: Task, state: str) -> bool:

@@ -11,12 +11,12 @@ from concurrent.futures import Future
 from typing import Any
 
 from attrs import evolve
-from celery import concurrency
+from celery import concurrency, signals
 from celery._state import _set_task_join_will_block
 from celery.app import trace
 from celery.concurrency import prefork
 from celery.exceptions import SecurityWarning
-from celery.utils.log import get_multiprocessing_logger
+from celery.utils.log import current_process_index, get_multiprocessing_logger
 from celery.worker import state
 from kombu.asynchronous import set_event_loop
 
@@ -26,7 +26,7 @@ from buquet.contrib.celery import execution, routing, startup
 from buquet.contrib.celery.feed import Guest
 from buquet.errors import BuquetError
 from buquet.handlers.handler import Handler
-from buquet.process import exits
+from buquet.process import exits, exporter
 from buquet.store.names import full_url_of
 from buquet.worker import RunReport, Worker
 from buquet.worker.execute.processes import importing
@@ -56,6 +56,7 @@ def host(app: Any, worker: Worker, run: Callable[[], RunReport]) -> RunReport:
     native_queue_names = tuple({handler.queue_name for handler in native})
     guest = Guest(worker, run, Future(), native_queue_names)
     _keep_logging(app)
+    signals.worker_process_init.connect(_keep_metrics_of_predecessor)
     try:
         with worker._stopping_on_signals():  # noqa: SLF001
             controller = app.Worker(
@@ -139,12 +140,12 @@ def _keep_logging(app: Any) -> None:
     warnings.filterwarnings("ignore", "You're running the worker with superuser", SecurityWarning)
     for logger in (get_multiprocessing_logger(), logging.getLogger("celery.task")):
         logger.handlers = logger.handlers or logging.root.handlers.copy()
-    task_log = logging.getLogger(trace.__name__)
-    # Django's LOGGING disables it by default. Sentry would report buquet's line as a second event.
-    task_log.disabled = False
+    # Django's LOGGING may disable them. Sentry would report buquet's line as a second event.
+    for name in execution.LOGGER_NAMES:
+        logging.getLogger(name).disabled = False
     level = logging.getLogger("buquet").getEffectiveLevel()
     if level > logging.DEBUG:
-        task_log.addFilter(_has_no_return_value)
+        logging.getLogger(trace.__name__).addFilter(_has_no_return_value)
     # buquet logs each task itself, unless it is told to be quiet.
     logging.getLogger("celery.worker.strategy").setLevel(logging.WARNING)
     if level > logging.INFO:
@@ -154,6 +155,11 @@ def _keep_logging(app: Any) -> None:
 
 def _has_no_return_value(record: logging.LogRecord) -> bool:
     return bool(record.msg != trace.LOG_SUCCESS)
+
+
+def _keep_metrics_of_predecessor(**_: Any) -> None:
+    """Otherwise each replaced child would leave files in the supervisor's folder of metrics."""
+    exporter.number_this_fork(current_process_index() or 0)
 
 
 def _forget_celerys_worker(app: Any) -> None:

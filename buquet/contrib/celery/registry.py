@@ -7,6 +7,7 @@ from fractions import Fraction
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from attrs import evolve
 from celery.app import trace
 from celery.utils.time import rate
 
@@ -100,7 +101,7 @@ class CeleryRegistry(Registry):
         declared_names = set(queues)
         self.declare_all()
         beat.declare(app, self)
-        self._add_named_queues([routing.stored_name(name) for name in queues])
+        self._add_named_queues(queues)
         # Routing the tasks has added their queues, which a worker would then take without `-Q`.
         for name in queues.keys() - declared_names:
             del queues[name]
@@ -113,6 +114,9 @@ class CeleryRegistry(Registry):
 
         app = self._app
         work = partial(startup.run_with_background_work, app, worker, run, burst=burst)
+        if names := worker.settings.queue_names:
+            stored_names = [routing.stored_name(name) for name in names]
+            worker.settings = evolve(worker.settings, queue_names=stored_names)
         self.queue_of_worker = worker.queue
         try:
             return hosting.host(app, worker, work) if hosting.can_host(app, worker) else work()
@@ -121,7 +125,7 @@ class CeleryRegistry(Registry):
 
     def _add_named_queues(self, names: Collection[str]) -> None:
         """Let each task run in each queue, since Celery's calls may choose any."""
-        self._queue_names.update(names)
+        self._queue_names.update(map(routing.stored_name, names))
         for task_type, handler in self._task_handlers.copy().items():
             for name in self._queue_names:
                 if type_in_queue(task_type, name) not in self.handlers:

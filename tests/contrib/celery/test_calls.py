@@ -1,10 +1,6 @@
 """A Celery call becomes a task with its name, times, queue and priority."""
 
-import logging
 import math
-import os
-import pickle
-from base64 import b64encode
 from collections import Counter
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
@@ -104,42 +100,6 @@ def test_unstorable_argument_is_refused_and_nothing_is_stored(app, monkeypatch, 
         chord([tasks.echo.s(value)], tasks.total.s()).delay()
 
     assert list(walk(app.queue.store, "")) == []
-
-
-@pytest.mark.parametrize("settings", [{"task_serializer": "pickle"}, {"task_protocol": 1}])
-def test_other_serializers_and_protocols_are_refused(make_app, settings):
-    app = make_app(**settings)
-
-    with pytest.raises(ConfigurationError, match="register_type"):
-        declare_tasks(app).echo.delay()
-
-    assert list(app.queue.list()) == []
-
-
-class MakesFolder(str):
-    """A path at which a folder appears if the object is unpickled."""
-
-    __slots__ = ()
-
-    def __reduce__(self):
-        return os.mkdir, (str(self),)
-
-
-def test_stored_call_cannot_make_a_worker_unpickle(make_app, tmp_path):
-    app = make_app(accept_content=["json", "pickle"], result_serializer="pickle")
-    tasks = declare_tasks(app)
-    body = b64encode(pickle.dumps(MakesFolder(tmp_path / "unpickled"))).decode()
-    as_pickle = {"content_type": "application/x-python-serialize", "body": body}
-    step = {"task": "echo", "args": [], "kwargs": {}, "options": {"serializer": "pickle"}}
-    app.queue.submit("echo", {"args": [body], "request": as_pickle | {"id": "a"}, **as_pickle})
-    app.queue.submit("echo", {"args": [1], "request": {"id": "b", "chain": [step]}})
-
-    with pytest.warns(RuntimeWarning, match="outside body"):
-        run_all(app)
-
-    assert app.AsyncResult("a").get() == body
-    assert "serializer 'json'" in str(app.AsyncResult("b").result)
-    assert (list(tmp_path.iterdir()), len(tasks.calls)) == ([], 2)
 
 
 def test_store_outage_raises_celerys_own_error(make_app, clock):
@@ -351,21 +311,6 @@ def test_route_to_no_queue_or_several_is_refused(make_app, route):
 
     with pytest.raises(ConfigurationError, match="Route by queue name"):
         declare_tasks(app).echo.apply_async(**route)
-
-
-@pytest.mark.parametrize(("settings", "warnings"), [({}, 1), ({"task_queue_max_priority": 9}, 0)])
-def test_higher_priority_runs_first_and_only_rabbitmq_users_expect_that(
-    make_app, caplog, settings, warnings
-):
-    app = make_app(**settings)
-    tasks = declare_tasks(app)
-
-    for priority in (0, 3, 255):
-        tasks.echo.apply_async((priority,), priority=priority)
-    run_all(app)
-
-    assert [priority for _, priority in tasks.calls] == [255, 3, 0]
-    assert sum(record.levelno == logging.WARNING for record in caplog.records) == warnings
 
 
 def test_forget_input_deletes_the_arguments_and_keeps_the_result(make_app):

@@ -309,8 +309,8 @@ def lose_worker(app):
     ("options", "kills", "state"),
     [
         ({}, 1, "FAILURE"),
-        ({"acks_late": True}, 3, "SUCCESS"),
-        ({"acks_late": True}, 4, "FAILURE"),
+        ({"acks_late": True}, 20, "SUCCESS"),
+        ({"acks_late": True}, 21, "FAILURE"),
         ({"acks_late": True, "buquet": {"max_retries": 0}}, 1, "FAILURE"),
         ({"buquet": {"max_retries": 9}}, 9, "SUCCESS"),
     ],
@@ -330,7 +330,7 @@ def test_killed_workers_task_runs_again_only_on_request(
     assert result.result == 0 if state == "SUCCESS" else isinstance(result.result, WorkerLostError)
 
 
-@pytest.mark.parametrize(("deaths", "state"), [(3, "SUCCESS"), (4, "FAILURE")])
+@pytest.mark.parametrize(("deaths", "state"), [(20, "SUCCESS"), (21, "FAILURE")])
 def test_death_of_a_child_counts_as_a_kill(app, deaths, state):
     options = {"bind": True, "max_retries": None, "acks_late": True}
     function = declare(app, "work", **options)(lambda self: self.request.retries)
@@ -346,6 +346,19 @@ def test_death_of_a_child_counts_as_a_kill(app, deaths, state):
 
     assert result.state == state
     assert result.result == 0 if state == "SUCCESS" else isinstance(result.result, WorkerLostError)
+
+
+def test_task_that_forgets_its_input_reports_each_failure_once(app, record_signal):
+    failures = record_signal("task_failure")
+    function = declare(app, "divide", buquet={"forget_input": "ended"})(lambda number: 1 / number)
+    function.delay(1)
+    lose_worker(app)
+    function.delay(0)
+
+    run_all(app)
+
+    errors = sorted(type(each["exception"]).__name__ for each in failures)
+    assert errors == ["WorkerLostError", "ZeroDivisionError"]
 
 
 def test_exit_in_a_task_runs_its_errback_and_signal_once(app, record_signal):

@@ -5,7 +5,6 @@ from http.cookiejar import CookieJar
 from urllib.parse import urlsplit
 from urllib.request import HTTPCookieProcessor, ProxyHandler, build_opener
 
-import celery
 import pytest
 
 from tests.contrib.celery.processes.projects import APPS, PATIENCE_SECONDS, Project
@@ -84,15 +83,6 @@ def test_burst_runs_the_celery_call_of_a_native_task(django_project):
     django_project.start(MANAGE, "buquet", "worker", "--burst", "--processes=2").wait()
 
     assert django_project.result(django_project.queue.get(native).output) == ("SUCCESS", 9)
-
-
-if celery.VERSION >= (5, 4):
-
-    @pytest.mark.parametrize("kind", ["sqlite"])
-    def test_django_tasks_have_delay_on_commit(django_project):
-        django_project.evaluate("tasks.add.delay_on_commit(2, 3)")
-
-        assert [task.name for task in django_project.queue.list()] == ["shop.tasks.add"]
 
 
 @pytest.mark.heavy

@@ -11,6 +11,7 @@ import pytest
 
 from tests.contrib.celery.processes.comparison import LOADER
 from tests.contrib.celery.processes.projects import APPS, Project
+from tests.support.marks import heavy
 from tests.support.processes import await_true, is_gone
 
 pytestmark = pytest.mark.long
@@ -107,6 +108,16 @@ def test_burst_serves_a_queue_that_no_route_declares_and_finishes_chains(project
     assert worker.wait() == 0
     assert project.result(chain).value["queue"] == "adhoc"
     assert project.result(elsewhere).state == "PENDING"
+
+
+@pytest.mark.parametrize("options", [[], heavy(["--queue-name={shop}/default"])])
+def test_default_queue_may_have_a_name_that_buquet_does_not_allow(tmp_path, options):
+    with Project(tmp_path, "plain", SETTINGS='{"task_default_queue": "{shop}/default"}') as project:
+        call = project.send("whereabouts.s()")
+
+        assert project.start_worker("--burst", *options).wait() == 0
+
+        assert project.result(call).value["queue"] == "{shop}/default"
 
 
 def test_unchanged_app_leaves_a_queue_that_only_a_route_names(tmp_path):

@@ -1,0 +1,19 @@
+"""django-structlog passes a request's id to the task, through a bootstep and signals."""
+
+import pytest
+
+from tests.contrib.celery.processes.comparison import project_on
+from tests.support.marks import heavy
+
+pytestmark = pytest.mark.long
+
+
+@pytest.mark.parametrize("side", [heavy("redis"), "buquet"])
+def test_task_has_the_logging_context_of_its_caller(tmp_path, side):
+    with project_on(side, tmp_path, "structured_logs") as project:
+        project.start_celery("worker", "-c1")
+
+        call = project.evaluate("call_in_request('r-17')")
+
+        state, context = project.await_result(call)
+        assert (state, context["request_id"], context["task_id"]) == ("SUCCESS", "r-17", call)
