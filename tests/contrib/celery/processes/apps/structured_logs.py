@@ -5,6 +5,7 @@ from django_structlog.celery.receivers import CeleryReceiver
 from django_structlog.celery.steps import DjangoStructLogInitStep
 from untouched import app
 
+structlog.configure(logger_factory=structlog.stdlib.LoggerFactory())
 app.steps["worker"].add(DjangoStructLogInitStep)
 receiver = CeleryReceiver()
 receiver.connect_signals()
