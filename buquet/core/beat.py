@@ -3,21 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from datetime import datetime, timedelta
+from datetime import datetime
 from typing import Any
 
 from attrs import field, frozen
 
-from buquet.clock import EPOCH
 from buquet.core.times import require_timezone
 from buquet.pickles import public
-
-NO_DUE_TIMES: Mapping[str, Any] = {
-    "every": 1,
-    "starts_at": EPOCH,
-    "ends_at": EPOCH + timedelta(seconds=1),
-}
-"""The timing of such a schedule. It has ended, so no version's planner stores any runs for it."""
 
 
 @public
@@ -26,6 +18,7 @@ class BeatState:
     """What the schedulers of a Celery app share about an entry of `beat_schedule`."""
 
     task_name: str
+    """The name of the entry's task."""
     rhythm: str
     """The entry's timing in words."""
     last_run_at: datetime | None = field(default=None, validator=require_timezone)

@@ -92,9 +92,9 @@ def encode_call(call: dict[str, Any], serializer: str) -> dict[str, Any]:
     except PayloadTooLarge as error:
         raise EncodeError(error) from error
     content_type, content_encoding, data = serialization.dumps(call, serializer)
-    # A worker of 0.13 fails a call whose `kwargs` is None, instead of running it without arguments.
+    # A worker of 0.13 fails a call whose `args` is None, instead of running it without arguments.
     body = [data, content_type, content_encoding]
-    return encode({"body": body, "kwargs": None}) | {"serializer": serializer}
+    return encode({"body": body, "args": None}) | {"serializer": serializer}
 
 
 def decode_call(app: Any, stored: dict[str, Any] | None) -> dict[str, Any]:

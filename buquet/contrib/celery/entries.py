@@ -3,18 +3,24 @@
 from __future__ import annotations
 
 import logging
+from datetime import timedelta
 from typing import Any
 
 from celery import schedules
 from celery.beat import ScheduleEntry
 
 from buquet.client.schedules import Periodic
+from buquet.clock import EPOCH
 from buquet.contrib.celery import routing
 from buquet.contrib.celery.encoding import valid_name
-from buquet.core.beat import NO_DUE_TIMES, BeatState
+from buquet.core.beat import BeatState
+from buquet.core.schedule import Schedule
 from buquet.core.times import format_duration
 
 logger = logging.getLogger(__name__)
+
+_NO_DUE_TIMES = {"every": 1, "starts_at": EPOCH, "ends_at": EPOCH + timedelta(seconds=1)}
+"""The stored timing of each entry. It has ended, so no version's planner stores any runs."""
 
 _ENTRY_FIELDS = ("task", "schedule", "args", "kwargs", "options", "relative", "last_run_at")
 _CRONTAB_FIELDS = ("minute", "hour", "day_of_month", "month_of_year", "day_of_week")
@@ -44,10 +50,19 @@ def queue_of(entry: Any) -> str:
 def as_periodic(entry: Any) -> Periodic:
     """Return an entry's schedule. Its task type is that of the task which `trigger` submits."""
     # With the highest priority, a triggered call doesn't wait behind its queue's backlog twice.
-    options: Any = {**NO_DUE_TIMES, "priority": 100}
+    options: Any = {**_NO_DUE_TIMES, "priority": 100}
     beat = BeatState(task_name=valid_name(str(entry.task)), rhythm=_rhythm(entry.schedule))
     task_type = f"celery.beat:{queue_of(entry)}"
     return Periodic(schedule_name(entry), task_type, entry.name, options, beat=beat)
+
+
+def is_saved_as(entry: Any, schedule: Schedule) -> bool:
+    """Return whether a stored schedule describes an entry as it is now."""
+    given = as_periodic(entry)
+    if not (given.beat and schedule.beat) or schedule.is_removed:
+        return False
+    stored = (schedule.task_type, schedule.task_name, schedule.rhythm)
+    return stored == (given.task_type, given.beat.task_name, given.beat.rhythm)
 
 
 def schedule_name(entry: Any) -> str:

@@ -23,6 +23,7 @@ from buquet.client.submit.unique import CELERY_SCOPE
 from buquet.contrib.celery import entries, records
 from buquet.core.beat import BeatState
 from buquet.core.model import TaskStatus
+from buquet.core.schedule import Schedule
 from buquet.errors import BuquetError, StoreError, SubmitUnclear
 from buquet.ledger.schedule_records import SavedSchedule, ScheduleRecords
 
@@ -122,16 +123,21 @@ class Scheduler(celery.beat.Scheduler):  # type: ignore[misc]  # Celery has no t
         return max((next_run_at - queue.now()).total_seconds(), 0)
 
     def _read(self, entry: Any) -> SavedSchedule | None:
-        """Read an entry's record. Save it first if it is missing, or if the planner has it."""
+        """Read an entry's record, and save the entry first if necessary."""
         name = entries.schedule_name(entry)
-        if entry.name in self._declared:
+        saved = self._records().read(name)
+        if saved is None or self._needs_saving(entry, saved.schedule):
+            self.app.queue.schedules.declare(entries.as_periodic(entry))
             saved = self._records().read(name)
-            is_planned = saved and saved.schedule.is_declared and saved.schedule.beat is None
-            if saved and not (is_planned or saved.schedule.withdrawn):
-                return saved
-        self.app.queue.schedules.declare(entries.as_periodic(entry))
         self._declared.add(entry.name)
-        return self._records().read(name)
+        return saved
+
+    def _needs_saving(self, entry: Any, schedule: Schedule) -> bool:
+        # A starting worker of 0.13 gives the schedule back to the planner.
+        if schedule.withdrawn or (schedule.is_declared and schedule.beat is None):
+            return True
+        # Only once, or two versions of an app would keep replacing each other's description.
+        return entry.name not in self._declared and not entries.is_saved_as(entry, schedule)
 
     def _with_last_run(self, entry: Any, beat: BeatState) -> BeatState:
         """Return a state with a usable `last_run_at`, which counts the planner's last runs too."""

@@ -209,6 +209,16 @@ def test_bursts_at_the_entrys_interval_skip_no_run(make_app, clock):
     assert len(list(app.queue.list())) == 4
 
 
+def test_burst_reports_when_the_next_entry_is_due(make_app, clock):
+    app = make_app(beat_schedule={"a": {"task": "echo", "schedule": 3600}})
+    declare_tasks(app)
+    started_at = clock.now()
+
+    report = app.worker.run(burst=True)
+
+    assert (report.next_due_at - started_at).total_seconds() == pytest.approx(3600, abs=10)
+
+
 def test_downtime_is_made_up_for_with_one_run(make_app, clock):
     app = make_app(beat_schedule={"a": MINUTELY, "b": {"task": "echo", "schedule": crontab()}})
     started_at = clock.now()

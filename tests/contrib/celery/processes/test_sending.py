@@ -82,7 +82,8 @@ def test_last_release_runs_hidden_calls_and_never_runs_a_pickled_one_wrongly(tmp
         early_part = "add.s(1, 2).set(argsrepr='hidden')"
         late_part = "add.s(3, 4).set(countdown=3600)"
         chord = project.send(f"celery.chord([{early_part}, {late_part}], total.s())")
-        project.start_worker("--burst").wait()
+        project.start_worker("--burst", C_FORCE_ROOT="1").wait()
+        assert len(list(project.queue.list("completed", "plain.add"))) == 1
         hidden = project.send("add.s(5, 6).set(argsrepr='hidden')")
         pickled = project.send("tick.s().set(serializer='pickle')")
         for task in project.queue.list("pending", "plain.add"):
