@@ -134,10 +134,11 @@ class Backend(BaseBackend):  # type: ignore[misc]  # Celery has no types
             return
         meta["at"] = attempt.context.now().timestamp()
         attempt.meta = self._encode_own_state(meta, attempt)
+        needs_note = _needs_note(attempt, state, request)
+        if state == states.SUCCESS and not needs_note:
+            return
         meta = decode(attempt.meta)
-        if not _needs_note(attempt, state, request):
-            if state == states.SUCCESS:
-                return
+        if not needs_note:
             with suppress(InvalidPayload):  # it is too large
                 data = encode(meta | {"traceback": None})
                 attempt.context.report_progress(0, str(state), data=data)

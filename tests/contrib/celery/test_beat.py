@@ -406,3 +406,17 @@ def test_kept_backend_is_cleaned_up_only_with_a_schedule_or_a_real_beat(
     expected = cleanup | entries.keys() if entries else set()
     assert {saved.name for saved in app.queue.schedules} == expected
     assert Scheduler(app).schedule.keys() == cleanup | entries.keys()
+
+
+def test_cleanup_that_0_13_has_scheduled_stops_if_the_app_has_no_schedule(
+    make_app, clock, tmp_path
+):
+    app = make_app(result_backend=f"file://{tmp_path}")
+    name = "celery.backend_cleanup"
+    app.queue.schedules.declare(Periodic(name, name, {}, {"cron": "0 4 * * *"}))
+
+    for _ in range(3):
+        app.worker.run(burst=True)
+        clock.advance(60)
+
+    assert app.queue.schedules.get(name).is_removed

@@ -95,6 +95,22 @@ def test_stopping_worker_sends_the_schedule_until_its_long_task_ends(tmp_path):
         assert worker.wait() == 0
 
 
+@pytest.mark.parametrize("command", ["buquet", "celery"])
+def test_triggered_entry_runs_under_either_worker(tmp_path, command):
+    entry = {"task": "plain.tick", "schedule": 86400}
+    with Project(
+        tmp_path, "plain", SETTINGS=json.dumps({"beat_schedule": {"a": entry}})
+    ) as project:
+        worker = project.start_worker() if command == "buquet" else project.start_celery(*WORKER)
+        await_true(lambda: "a" in project.queue.schedules, 120)
+
+        project.run("-m", "buquet", "schedule", "trigger", "a")
+
+        project.await_event("tick")
+        worker.stop()
+        assert list(project.queue.list("failed")) == []
+
+
 def test_burst_runs_the_due_entries(tmp_path):
     with Project(tmp_path, "plain", SETTINGS=settings_with("plain.tick")) as project:
         project.start_worker("--burst").wait()
