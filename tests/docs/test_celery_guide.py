@@ -1,5 +1,6 @@
 """The examples of the page on Celery run as they stand."""
 
+import os
 import re
 import subprocess
 import sys
@@ -25,9 +26,10 @@ def folder(tmp_path, monkeypatch):
     return tmp_path
 
 
-def python(folder, *arguments):
+def python(folder, *arguments, env=None):
     command = [sys.executable, *arguments]
-    return subprocess.run(command, cwd=folder, capture_output=True, text=True, check=True).stdout
+    options = {"cwd": folder, "env": env, "capture_output": True, "text": True}
+    return subprocess.run(command, check=True, **options).stdout
 
 
 def test_page_names_every_task_option():
@@ -35,6 +37,28 @@ def test_page_names_every_task_option():
 
     assert [name for name in TASK_OPTIONS if f"`{name}`" not in text] == []
     assert set(re.findall(r'buquet=\{"(\w+)"', text)) <= set(TASK_OPTIONS)
+
+
+@pytest.mark.long
+def test_two_variables_move_an_unchanged_app(folder):
+    module = folder / "jobs.py"
+    unchanged = module.read_text().replace(
+        "from buquet.contrib.celery import", "from celery import"
+    )
+    # If the variables had no effect, Celery would otherwise connect to its default broker.
+    module.write_text(f'{unchanged}\napp.conf.broker_url = "filesystem://"\n')
+    *exports, worker_command = blocks(PAGE, "sh")[0].splitlines()
+    variables = dict(line.removeprefix("export ").split("=") for line in exports)
+    environment = os.environ | variables
+    call = "from jobs import add; print(add.delay(1, 2).get(timeout=120))"
+
+    with subprocess.Popen(
+        [sys.executable, "-m", *worker_command.split()], cwd=folder, env=environment
+    ) as worker:
+        try:
+            assert python(folder, "-c", call, env=environment) == "3\n"
+        finally:
+            worker.terminate()
 
 
 @pytest.mark.long

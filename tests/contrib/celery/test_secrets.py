@@ -47,7 +47,8 @@ def test_result_expires_sets_the_age(make_app, clock, expires, is_kept):
     declare_tasks(app).echo.delay()
     run_all(app)
 
-    prune_after(app, clock, days=2)
+    clock.advance(days=2)
+    app.worker.run(burst=True)
 
     assert bool(stored(app)) == is_kept
 
