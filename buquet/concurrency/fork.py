@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import os
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from functools import cache
 from weakref import WeakKeyDictionary, WeakSet
 
 MAX_HOLD_SECONDS = 1.0
@@ -125,6 +127,26 @@ def renew_lock_after_fork(owner: object, make: Callable[[], object] = threading.
 def _renew_locks() -> None:
     for owner, make in _lock_factory_by_owner.items():
         vars(owner)["_lock"] = make()
+
+
+@cache
+def forget_unfinished_imports_in_forks() -> None:
+    """Let each forked child import the modules that another thread was importing at the fork.
+
+    The child would otherwise wait forever for that thread, which it doesn't have.
+    """
+    os.register_at_fork(after_in_child=_forget_unfinished_imports)
+
+
+def _forget_unfinished_imports() -> None:
+    lock_by_module = vars(sys.modules["_frozen_importlib"])["_module_locks"]
+    for name, reference in lock_by_module.copy().items():
+        lock = reference()
+        if lock is not None and lock.owner != threading.get_ident():
+            del lock_by_module[name]
+            spec = getattr(sys.modules.get(name), "__spec__", None)
+            if getattr(spec, "_initializing", False):
+                del sys.modules[name]
 
 
 _fork_hooks = ForkHooks()

@@ -77,12 +77,14 @@ class TaskRunner:
         function = self.function
         task = context.task
         is_join = function.name == CHORD_JOIN
-        kills = failures.kill_count(task)
-        if kills > allowed_kills(function) and not is_join:
-            raise exceptions.WorkerLostError(f"{failures.HAS_DIED} {count(kills, 'time')}.")
         request = request_of(function, task)
         attempt = Attempt(function.app, context, request, request["id"])
         running.set(attempt)
+        kills = failures.kill_count(task)
+        if kills > allowed_kills(function) and not is_join:
+            if _has_succeeded_before_its_death(attempt, function):
+                return attempt.meta
+            raise exceptions.WorkerLostError(f"{failures.HAS_DIED} {count(kills, 'time')}.")
         if is_join:  # reading a large header can take longer than the app's limits
             request["timelimit"] = [_NO_TIME_LIMIT_SECONDS, _NO_TIME_LIMIT_SECONDS]
         else:
@@ -117,7 +119,7 @@ def _call_back(delivery: Delivery) -> None:
 
 def call_with_site(attempt: Attempt, method: Callable[[], object]) -> None:
     """Call a method of Celery's request, which may call errbacks, as if it were a hook."""
-    with failures.closing_new_django_connections():
+    with failures.outside_a_call():
         attempt.context.queue.hooks.call_and_log_errors(method)
 
 
@@ -140,6 +142,9 @@ def _raise_unless_completed(delivery: Delivery, function: Any) -> None:
         raise RescheduleError(1) if is_wanted else RetryableError(repr(error))
     if error is None or isinstance(error, exceptions.Ignore | exceptions.Retry):
         return
+    is_lost = isinstance(error, exceptions.WorkerLostError)
+    if is_lost and _has_succeeded_before_its_death(attempt, function):
+        return
     # Celery has stored a failure, so buquet must not run the task again.
     is_order = isinstance(error, RetryableError | RescheduleError | HandlerOutdated)
     if is_order or not isinstance(error, Exception):
@@ -148,6 +153,20 @@ def _raise_unless_completed(delivery: Delivery, function: Any) -> None:
         mark_as_logged(error)
     _report_handled_failure(attempt)
     raise error
+
+
+def _has_succeeded_before_its_death(attempt: Attempt, function: Any) -> bool:
+    """Return whether a call's process has stored its result. If so, give that to its chord."""
+    request = Context(attempt.request)
+    try:
+        meta = function.backend.get_task_meta(request.id)
+    except Exception:  # noqa: BLE001 -- the app's own backend may be down
+        return False
+    if meta["status"] != states.SUCCESS:
+        return False
+    if request.chord:
+        function.backend.on_chord_part_return(request, states.SUCCESS, meta["result"])
+    return True
 
 
 def _report_handled_failure(attempt: Attempt) -> None:
@@ -182,7 +201,7 @@ def report_end(function: Any, task: Task) -> None:
         request = Context(request_of(function, task))
     except ContentDisallowed:  # its errbacks are in the part that the app refuses to read
         return
-    with failures.closing_new_django_connections():
+    with failures.outside_a_call():
         if function.name == CHORD_JOIN:
             failures.fail_chord(function.app, request, error)
             return

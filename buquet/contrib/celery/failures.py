@@ -12,6 +12,7 @@ from celery import signals, states
 from celery.app.task import Context
 from celery.exceptions import ChordError, TaskRevokedError, TimeLimitExceeded, WorkerLostError
 
+from buquet.concurrency.fork import holding_off_forks
 from buquet.core.error_text import type_and_message
 from buquet.core.model import Task, TaskStatus
 from buquet.errors import RetryableError
@@ -118,16 +119,18 @@ def fail_chord(app: Any, join_request: Context, error: Exception) -> None:
 
 
 @contextmanager
-def closing_new_django_connections() -> Iterator[None]:
-    """Close the database connections that the block opens, if the app uses Django.
+def outside_a_call() -> Iterator[None]:
+    """Surround the app's code, such as an errback, in one of buquet's own threads.
 
-    Celery does that only around a call. A connection that stayed open in one of buquet's threads
+    The pool replaces a lost child just then, and the new child would inherit any lock that the code
+    holds. And Celery closes Django's connections only around a call, so one that stayed open here
     would never recover from a restart of the database.
     """
     database = sys.modules.get("django.db")
     was_open = _open_connections(database)
     try:
-        yield
+        with holding_off_forks():
+            yield
     finally:
         for connection in _open_connections(database):
             if connection not in was_open:

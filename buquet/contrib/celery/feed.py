@@ -7,7 +7,7 @@ import logging
 import signal
 import socket
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import Future, wait
 from contextlib import suppress
 from contextvars import copy_context
@@ -21,6 +21,7 @@ from celery.concurrency.base import BasePool
 from celery.exceptions import WorkerShutdown
 from celery.worker import state
 
+from buquet.concurrency.fork import forget_unfinished_imports_in_forks
 from buquet.concurrency.threads import call_for, new_thread
 from buquet.contrib.celery import beat, control, execution, pool, records, routing, startup
 from buquet.contrib.celery.delivery import Delivery, in_flight
@@ -91,19 +92,20 @@ class Feed(bootsteps.Step):  # type: ignore[misc]  # Celery has no types
             ignores_sigterm=buquet_guest is not None,
         )
         if self._has_children:
+            forget_unfinished_imports_in_forks()
             gc.freeze()  # or a child's first collection would copy most of its parent's memory
 
     # --- in Celery's main thread
 
     def _run_loop(self, celery_loop: Callable[..., None], *arguments: Any) -> None:
         settings = self._worker.settings
-        self._start()
+        maybe_shutdown = state.maybe_shutdown
+        state.maybe_shutdown = partial(self._shut_down_after_calls, maybe_shutdown)
         try:
+            self._start()
             celery_loop(*arguments)
-        except WorkerShutdown:
-            self._finish_calls()
-            raise
         finally:
+            state.maybe_shutdown = maybe_shutdown
             self._cut_off_calls()
             self._worker.settings = settings
             self._close()
@@ -132,30 +134,20 @@ class Feed(bootsteps.Step):  # type: ignore[misc]  # Celery has no types
         work = partial(copy_context().run, call_for, self._outcome, run)
         self._soon(new_thread(work, name="worker").start)
 
-    def _finish_calls(self) -> None:
-        """Stop claiming, and keep the event loop going until all calls have ended.
+    def _shut_down_after_calls(self, maybe_shutdown: Callable[[], None]) -> None:
+        """At a warm shutdown, stop claiming, but keep the event loop going until all calls end.
 
         Celery's own warm shutdown would drop the calls that no child has accepted yet, even if a
         child runs them. It would also no longer terminate a call.
         """
-        self._is_leaving = True
-        if not self._outcome.done():
-            self._worker.stop()
-        for _ in self._turns_of_loop():
-            with suppress(WorkerShutdown):  # only a cold shutdown ends the wait
-                state.maybe_shutdown()
-
-    def _turns_of_loop(self) -> Iterator[None]:
-        hub = self._consumer.hub
-        while not self._outcome.done():
-            if hub is None:
-                wait([self._outcome], CANCEL_CHECK_SECONDS)
-                yield
-                continue
-            for _ in hub.create_loop():
-                if self._outcome.done():
-                    return
-                yield
+        try:
+            maybe_shutdown()
+        except WorkerShutdown:
+            if self._outcome.done():
+                raise
+            if not self._is_leaving:
+                self._is_leaving = True
+                self._worker.stop()
 
     def _cut_off_calls(self) -> None:
         """End the calls that are left after a cold shutdown, and store what became of them."""

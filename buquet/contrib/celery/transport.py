@@ -4,13 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from functools import cached_property, partial
-from queue import Empty
 from typing import Any, NoReturn
 
 from kombu.transport import virtual
 
+from buquet.clock import SystemClock
 from buquet.contrib.celery import records, routing
 from buquet.errors import ConfigurationError
+
+_IDLE_SECONDS = 0.25
+"""How often a worker without an event loop, as under gevent, checks whether it should stop."""
 
 
 def refuse(what: str, advice: str) -> NoReturn:
@@ -50,9 +53,6 @@ class _Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
         """Return a queue's name, and how many calls wait in it."""
         return _Declaration(queue, partial(self._size, queue))
 
-    def _get(self, *_: Any, **__: Any) -> NoReturn:
-        raise Empty
-
     def _size(self, queue: str) -> int:
         return sum(1 for _ in self._waiting_task_ids(queue))
 
@@ -85,3 +85,8 @@ class NoBroker(virtual.Transport):  # type: ignore[misc]  # kombu has no types
     implements = virtual.Transport.implements.extend(
         asynchronous=True, exchange_type=frozenset(["direct", "topic"])
     )
+
+    def drain_events(self, _connection: Any, timeout: float | None = None) -> NoReturn:
+        """Wait in vain. kombu's own `sleep` may be from before gevent's patch, and would block."""
+        SystemClock().sleep(min(timeout or _IDLE_SECONDS, _IDLE_SECONDS))
+        raise TimeoutError

@@ -348,6 +348,19 @@ def test_death_of_a_child_counts_as_a_kill(app, deaths, state):
     assert result.result == 0 if state == "SUCCESS" else isinstance(result.result, WorkerLostError)
 
 
+def test_call_that_stored_its_result_before_a_kill_has_not_failed(make_app, tmp_path):
+    app = make_app(result_backend=f"file://{tmp_path}")
+    tasks = declare_tasks(app)
+    result = tasks.add.apply_async((1, 2), link_error=tasks.echo.si("errback"))
+    app.backend.mark_as_done(result.id, 3)
+    lose_worker(app)
+
+    run_all(app)
+
+    assert (result.get(), tasks.calls) == (3, [])
+    assert [task.status for task in app.queue.list()] == ["completed"]
+
+
 def test_task_that_forgets_its_input_reports_each_failure_once(app, record_signal):
     failures = record_signal("task_failure")
     function = declare(app, "divide", buquet={"forget_input": "ended"})(lambda number: 1 / number)

@@ -108,6 +108,17 @@ def test_time_limits_fire_during_a_store_outage(request, tmp_path, kind):
             assert len(project.events("started", id=call)) == 1
 
 
+def test_child_that_is_forked_during_an_import_can_import_that_module(project):
+    project.send("use_slow_module.s().set(countdown=2, expires=1)")
+    project.start_celery("worker", "-c2", "--max-tasks-per-child=1")
+    project.await_event("importing")
+    calls = [project.send("add.s(1, 2)") for _ in range(4)]
+    for call in calls:
+        project.await_result(call)
+
+    assert project.await_result(project.send("use_slow_module.s()")) == ("SUCCESS", 42)
+
+
 @pytest.mark.heavy
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("kind", ["sqlite", "postgres", "seaweed"])

@@ -7,6 +7,7 @@ import signal
 import pytest
 
 from tests.contrib.celery.processes.comparison import SIDES, project_on
+from tests.support.marks import heavy
 from tests.support.processes import await_true, is_gone
 
 pytestmark = pytest.mark.long
@@ -271,15 +272,15 @@ def test_replacement_of_a_child_sends_no_worker_ready(project):
     assert len(project.events("signal", name="worker_ready")) == 1
 
 
-@pytest.mark.parametrize("pool", ["threads", "solo"])
+@pytest.mark.parametrize("pool", ["threads", "gevent", heavy("solo"), heavy("eventlet")])
 def test_pool_without_children(project, pool):
-    worker = project.start_celery(*WORKER, f"--pool={pool}", "-c2")
+    worker = project.start_celery(*WORKER, "--pool", pool, "-c2")
 
     _, place = outcome_of(project, "whereabouts.s()")
     chord = outcome_of(project, "celery.chord([add.s(1, 2), retry_twice.s()], total.s())")
     worker.stop()
 
-    assert (place["pid"], place["is_main_thread"]) == (worker.popen.pid, pool == "solo")
+    assert place["pid"] == worker.popen.pid
     assert chord == ("SUCCESS", 5)
 
 

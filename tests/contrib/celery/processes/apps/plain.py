@@ -5,6 +5,7 @@ import json
 import os
 import threading
 import time
+from importlib import import_module
 
 from celery import beat, signals
 from celery.exceptions import SoftTimeLimitExceeded
@@ -90,6 +91,17 @@ def sleep(self):
 def hold_gil(self, seconds):
     record("started", id=self.request.id)
     ctypes.PyDLL(None).sleep(seconds)
+
+
+@signals.task_revoked.connect
+def import_on_request(request, **_):
+    if request.task == "plain.use_slow_module":
+        import_module("slow_to_import")
+
+
+@app.task
+def use_slow_module():
+    return import_module("slow_to_import").ANSWER
 
 
 @app.task
