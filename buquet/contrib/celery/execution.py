@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
-from typing import Any
+from typing import Any, NoReturn
 
 from attrs import frozen
 from celery import exceptions, states
@@ -143,8 +143,11 @@ def _raise_unless_completed(delivery: Delivery, function: Any) -> None:
     if error is None or isinstance(error, exceptions.Ignore | exceptions.Retry):
         return
     is_lost = isinstance(error, exceptions.WorkerLostError)
-    if is_lost and _has_succeeded_before_its_death(attempt, function):
-        return
+    if not (is_lost and _has_succeeded_before_its_death(attempt, function)):
+        _raise_failure(attempt, function, error)
+
+
+def _raise_failure(attempt: Attempt, function: Any, error: BaseException) -> NoReturn:
     # Celery has stored a failure, so buquet must not run the task again.
     is_order = isinstance(error, RetryableError | RescheduleError | HandlerOutdated)
     if is_order or not isinstance(error, Exception):

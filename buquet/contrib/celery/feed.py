@@ -79,7 +79,10 @@ class Feed(bootsteps.Step):  # type: ignore[misc]  # Celery has no types
         self._has_given_up = False
         self._has_abandoned_calls = False
         self._loop_calls: deque[Callable[[], object]] = deque()
-        self._receiver, self._sender = _socket_pair() if consumer.hub else (None, None)
+        self._receiver: socket.socket | None = None
+        self._sender: socket.socket | None = None
+        if consumer.hub:
+            self._receiver, self._sender = _socket_pair()
         consumer.loop = partial(self._run_loop, consumer.loop)
         consumer.pool.apply_async = partial(pool.apply_async, consumer.pool.apply_async)
         # Celery's rate limit would hold a claimed call, and with it a slot.

@@ -113,12 +113,14 @@ def _prefork_options(app: Any, settings: Settings) -> dict[str, Any]:
 
 
 def _beside_prefork(settings: Settings, *, has_native_tasks: bool) -> Settings:
-    """Return the settings of a worker whose process forks, and so must run no handlers itself."""
+    """Return the settings of a worker whose process forks, and so must run no native tasks."""
     max_tasks = settings.max_tasks
     if max_tasks and settings.pool_size:  # the pool replaces only its own children
         max_tasks = min(max_tasks * settings.pool_size, 10**9) if has_native_tasks else None
     max_memory = settings.max_memory if has_native_tasks else None
-    return evolve(settings, isolates_all=True, max_tasks=max_tasks, max_memory=max_memory)
+    return evolve(
+        settings, isolates_all=has_native_tasks, max_tasks=max_tasks, max_memory=max_memory
+    )
 
 
 def _select_queues(app: Any, settings: Settings) -> list[str] | None:

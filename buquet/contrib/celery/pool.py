@@ -255,6 +255,8 @@ def _run_in_child(host: Link, call: _Call, trace: Any, arguments: Any) -> _Repor
 def _ignoring_sigterm() -> Iterator[None]:
     # With SIG_IGN, the programs that the task starts would ignore the signal too.
     before = signal.signal(signal.SIGTERM, lambda *_: None)
+    # The parent terminates the call with this instead. A shell has a background job ignore it.
+    signal.signal(signal.SIGQUIT, before)
     try:
         yield
     finally:

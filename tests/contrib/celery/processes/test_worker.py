@@ -143,7 +143,11 @@ for _ in range(2):
 
 
 def test_any_revoke_stops_an_isolated_task_even_with_threads(project):
-    project.start_worker("--threads=2", SLEEP_OPTIONS='{"isolate": true}')
+    before = signal.signal(signal.SIGQUIT, signal.SIG_IGN)  # as for a shell's background job
+    try:
+        project.start_worker("--threads=2", SLEEP_OPTIONS='{"isolate": true}')
+    finally:
+        signal.signal(signal.SIGQUIT, before)
     call = project.send("sleep.s()")
     child = project.await_event("started", id=call)["pid"]
 
@@ -194,6 +198,15 @@ def test_end_of_the_grace_period_fails_a_call_unless_it_has_acks_late(project):
     ]
     [task] = project.tasks_of(late)
     assert (task.status, task.retry_count) == ("pending", 0)
+
+
+def test_sweep_from_cron_tells_the_app_of_a_late_call(project):
+    call = project.send("add.s(1, 2).set(countdown=2, expires=1)")
+
+    project.run("-m", "buquet", "sweep", "plain:app.worker")
+
+    assert [task.status for task in project.tasks_of(call)] == ["expired"]
+    assert [event["id"] for event in project.events("revoked")] == [call]
 
 
 def test_reload_restarts_celerys_worker_with_the_new_code(tmp_path):
