@@ -18,6 +18,9 @@ ALLOWED = {
     r"buquet\.CancelledError: bases lack (HandlerSignal|Exception)": (
         "`except Exception` swallowed a cancellation. The changelog has the upgrade step."
     ),
+    r"buquet\.contrib\.celery\.Celery\.Worker: removed": (
+        "It only raised an error. The app now inherits it from Celery, and it starts a worker."
+    ),
 }
 """Deliberate changes, as patterns of what `breaks` reports, each with its reason."""
 

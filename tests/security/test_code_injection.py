@@ -24,8 +24,8 @@ LOADERS = {
     "buquet/worker/execute/isolation/blueprint.py": {"import_module"},
 }
 """What imports the module that is named on the command line, or in a child those of its worker."""
-PICKLERS = {"buquet/worker/execute/isolation/channel.py"}
-"""It reads only what a worker and its own child send each other over a socket pair."""
+PICKLERS = {"buquet/worker/execute/isolation/channel.py", "buquet/contrib/celery/pool.py"}
+"""They read only what a worker and its own child send each other over a socket pair."""
 
 
 @pytest.mark.parametrize("path", SOURCES, ids=name_of)

@@ -59,7 +59,11 @@ def test_each_of_several_processes_gets_the_options_and_its_own_health_file(tmp_
     assert Service.from_json(sent) == Service(
         target="a:b",
         burst=True,
-        settings={"poll_min": timedelta(seconds=0.05), "health_file": tmp_path / "health.2"},
+        settings={
+            "poll_min": timedelta(seconds=0.05),
+            "health_file": tmp_path / "health.2",
+            "pool_size": 0,
+        },
     )
 
 

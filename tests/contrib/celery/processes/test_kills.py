@@ -27,15 +27,15 @@ TRAPS = (
 )
 """Where each kill finds a task. The worker's other tasks are wherever they happen to be."""
 
+WHOLE_WORKER_TRAPS = ("first_step", "ran_begin", "ran_multiply", "sent_collect", "ran_finish")
+"""At these the whole worker is killed, and at the others only the trapped child of its pool."""
+
 CHAINS_PER_KILL = 5
 CHAIN_COUNT = CHAINS_PER_KILL * len(TRAPS)
 
 
 class Workflows:
-    """Sends chains to the app `workflows`, and kills the processes that run them.
-
-    Every other kill takes down the whole worker, and the others take one child of its pool.
-    """
+    """Sends chains to the app `workflows`, and kills the processes that run them."""
 
     def __init__(self, project, options):
         self.project = project
@@ -66,7 +66,7 @@ class Workflows:
         for place in places:
             trap = self.set_trap(place)
             self.send_chains()
-            self.kill_trapped(trap, whole_worker=len(self._killed_ids) % 2 == 0)
+            self.kill_trapped(trap, whole_worker=place in WHOLE_WORKER_TRAPS)
 
     def check_results(self):
         results = [self.project.await_result(each) for each in self._result_ids]
