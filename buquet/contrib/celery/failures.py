@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from billiard.einfo import ExceptionInfo
@@ -9,11 +12,17 @@ from celery import signals, states
 from celery.app.task import Context
 from celery.exceptions import ChordError, TaskRevokedError, TimeLimitExceeded, WorkerLostError
 
+from buquet.concurrency.fork import holding_off_forks
 from buquet.core.error_text import type_and_message
 from buquet.core.model import Task, TaskStatus
 from buquet.errors import RetryableError
 
 CHORD_JOIN = "celery.chord_unlock"
+
+HAS_DIED = "Its process has died"
+
+_ERRORS_OF_BUQUET = ("worker lost:", "timeout:", "RetryableError:", f"WorkerLostError: {HAS_DIED}")
+"""How a task's error begins if buquet has ended the task without Celery's knowledge."""
 
 
 class Retry(RetryableError):
@@ -42,10 +51,18 @@ def retry_count(task: Task) -> int:
 
 def has_celery_handled_failure(task: Task) -> bool:
     """Return whether Celery saw the last attempt's exception, and so has run its failure hooks."""
+    if not task.is_input_forgotten:
+        return has_celery_reported(task, states.FAILURE)
+    # The task's progress is forgotten too, so only its error can tell.
+    return not str(task.last_error).startswith(_ERRORS_OF_BUQUET)
+
+
+def has_celery_reported(task: Task, state: str) -> bool:
+    """Return whether the last attempt's final report of progress has this state as its text."""
     report = task.last_progress
     if report is None or task.started_at is None:
         return False
-    return report.text == states.FAILURE and report.at >= task.started_at
+    return report.text == state and report.at >= task.started_at
 
 
 def unhandled_error(task: Task) -> Exception | None:
@@ -99,3 +116,28 @@ def fail_chord(app: Any, join_request: Context, error: Exception) -> None:
         raise ChordError(f"The chord's join has ended with {error!r}.") from error
     except ChordError as chord_error:  # Celery takes the traceback from the current exception
         app.backend.chord_error_from_stack(app.signature(body), chord_error)
+
+
+@contextmanager
+def outside_a_call() -> Iterator[None]:
+    """Surround the app's code, such as an errback, in one of buquet's own threads.
+
+    The pool replaces a lost child just then, and the new child would inherit any lock that the code
+    holds. And Celery closes Django's connections only around a call, so one that stayed open here
+    would never recover from a restart of the database.
+    """
+    database = sys.modules.get("django.db")
+    was_open = _open_connections(database)
+    try:
+        with holding_off_forks():
+            yield
+    finally:
+        for connection in _open_connections(database):
+            if connection not in was_open:
+                connection.close()
+
+
+def _open_connections(database: Any) -> list[Any]:
+    if database is None or not sys.modules["django.conf"].settings.configured:
+        return []
+    return [each for each in database.connections.all() if each.connection is not None]

@@ -18,6 +18,7 @@ from celery.exceptions import TimeoutError as ResultTimeout
 from kombu.exceptions import EncodeError
 
 from buquet import Queue, RetryableError
+from buquet.core import payload
 from buquet.core.keys import DOORBELL
 from buquet.store import MemoryStore, walk
 from buquet.testing import FakeClock
@@ -103,14 +104,48 @@ def test_get_times_out(app):
         result.get(timeout=5)
 
 
-def test_result_that_is_not_json_is_dropped_if_the_app_never_had_a_backend(app, caplog):
-    make = declare(app, "make")(lambda: {1})
-    results = [make.delay(), make.delay()]
+@pytest.mark.parametrize("value", [{1}, "x" * 2_000_000], ids=["set", "large"])
+def test_unstorable_result_raises_only_in_get_if_the_app_never_had_a_backend(
+    app, monkeypatch, value
+):
+    monkeypatch.setattr(payload, "MAX_PAYLOAD_BYTES", 1_500_000)
+    make = declare(app, "make")(lambda: value)
+    result = make.delay()
+    chained = (make.si() | declare_tasks(app).echo.si(1)).delay()
 
     run_all(app)
 
-    assert [(result.state, result.result) for result in results] == [("SUCCESS", None)] * 2
-    assert caplog.text.count("can't be stored as JSON") == 1
+    with pytest.raises(EncodeError):
+        result.get()
+    assert chained.get() == 1
+    assert list(app.queue.list("failed")) == []
+
+
+def test_exception_survives_forget_input(app):
+    @app.task(buquet={"forget_input": "ended"})
+    def login(password):
+        raise KeyError("unknown user")
+
+    result = login.delay("hunter2")
+    run_all(app)
+
+    with pytest.raises(KeyError, match="unknown user"):
+        result.get()
+    assert "KeyError" in result.traceback
+
+
+def test_iter_native_yields_results_as_they_finish(app):
+    tasks = declare_tasks(app)
+    results = group(tasks.echo.s(1).set(countdown=60), tasks.echo.s(2)).delay()
+    app.worker.drain()
+
+    finished = results.iter_native(timeout=0)
+    assert next(finished)[1]["result"] == 2
+    with pytest.raises(ResultTimeout):
+        next(finished)
+    run_all(app)
+
+    assert results.join_native() == [1, 2]
 
 
 def test_result_that_is_not_json_fails_if_the_app_had_a_backend(make_app):
@@ -251,15 +286,15 @@ def test_retries_go_on_after_the_tasks_own_attempts_are_spent(app):
 
 
 def test_rejected_task_is_requeued_or_fails(app):
-    @app.task(bind=True)
+    @app.task(bind=True, acks_late=True)
     def picky(self):
         raise Reject("no", requeue=not self.request.delivery_info["redelivered"])
 
-    result = picky.delay()
+    picky.delay()
     run_all(app)
 
-    assert isinstance(result.result, Reject)
-    assert [task.reschedule_count for task in app.queue.list("failed")] == [1]
+    [task] = app.queue.list("failed")
+    assert (task.error_type, task.reschedule_count) == ("Reject", 1)
 
 
 def lose_worker(app):
@@ -271,17 +306,20 @@ def lose_worker(app):
 
 
 @pytest.mark.parametrize(
-    ("own", "kills", "state"),
+    ("options", "kills", "state"),
     [
-        ({}, 3, "SUCCESS"),
-        ({}, 4, "FAILURE"),
-        ({"max_retries": 0}, 1, "FAILURE"),
-        ({"max_retries": 9}, 9, "SUCCESS"),
+        ({}, 1, "FAILURE"),
+        ({"acks_late": True}, 20, "SUCCESS"),
+        ({"acks_late": True}, 21, "FAILURE"),
+        ({"acks_late": True, "buquet": {"max_retries": 0}}, 1, "FAILURE"),
+        ({"buquet": {"max_retries": 9}}, 9, "SUCCESS"),
     ],
 )
-def test_killed_workers_task_runs_again_up_to_three_times(app_with_each_backend, own, kills, state):
+def test_killed_workers_task_runs_again_only_on_request(
+    app_with_each_backend, options, kills, state
+):
     app = app_with_each_backend
-    function = declare(app, "work", bind=True, buquet=own)(lambda self: self.request.retries)
+    function = declare(app, "work", bind=True, **options)(lambda self: self.request.retries)
     result = function.delay()
 
     for _ in range(kills):
@@ -292,9 +330,10 @@ def test_killed_workers_task_runs_again_up_to_three_times(app_with_each_backend,
     assert result.result == 0 if state == "SUCCESS" else isinstance(result.result, WorkerLostError)
 
 
-@pytest.mark.parametrize(("deaths", "state"), [(3, "SUCCESS"), (4, "FAILURE")])
-def test_death_of_an_isolated_child_counts_as_a_kill(app, deaths, state):
-    function = declare(app, "work", bind=True, max_retries=None)(lambda self: self.request.retries)
+@pytest.mark.parametrize(("deaths", "state"), [(20, "SUCCESS"), (21, "FAILURE")])
+def test_death_of_a_child_counts_as_a_kill(app, deaths, state):
+    options = {"bind": True, "max_retries": None, "acks_late": True}
+    function = declare(app, "work", **options)(lambda self: self.request.retries)
 
     @app.worker.middleware
     def die(context):
@@ -307,6 +346,32 @@ def test_death_of_an_isolated_child_counts_as_a_kill(app, deaths, state):
 
     assert result.state == state
     assert result.result == 0 if state == "SUCCESS" else isinstance(result.result, WorkerLostError)
+
+
+def test_call_that_stored_its_result_before_a_kill_has_not_failed(make_app, tmp_path):
+    app = make_app(result_backend=f"file://{tmp_path}")
+    tasks = declare_tasks(app)
+    result = tasks.add.apply_async((1, 2), link_error=tasks.echo.si("errback"))
+    app.backend.mark_as_done(result.id, 3)
+    lose_worker(app)
+
+    run_all(app)
+
+    assert (result.get(), tasks.calls) == (3, [])
+    assert [task.status for task in app.queue.list()] == ["completed"]
+
+
+def test_task_that_forgets_its_input_reports_each_failure_once(app, record_signal):
+    failures = record_signal("task_failure")
+    function = declare(app, "divide", buquet={"forget_input": "ended"})(lambda number: 1 / number)
+    function.delay(1)
+    lose_worker(app)
+    function.delay(0)
+
+    run_all(app)
+
+    errors = sorted(type(each["exception"]).__name__ for each in failures)
+    assert errors == ["WorkerLostError", "ZeroDivisionError"]
 
 
 def test_exit_in_a_task_runs_its_errback_and_signal_once(app, record_signal):

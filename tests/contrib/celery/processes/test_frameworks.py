@@ -66,12 +66,23 @@ def test_django_project_runs_its_celery_tasks_and_cron_expires_a_late_call(djang
 
     assert project.await_result(own) == ("SUCCESS", 5)
     assert project.await_result(shared) == ("SUCCESS", "HELLO")
+    # A fork would copy whatever locks and connections a native task had in that process.
+    assert project.await_event("added natively")["pid"] != worker.popen.pid
     sent_by_native = project.queue.wait(native, timeout=PATIENCE_SECONDS).output
     assert project.await_result(sent_by_native) == ("SUCCESS", 9)
     project.await_event("stock counted", place="shelf 7", number=2)
     worker.stop()
     assert not project.events("code sent")
     assert "ERROR" not in worker.log
+
+
+@pytest.mark.parametrize("kind", ["sqlite"])
+def test_burst_runs_the_celery_call_of_a_native_task(django_project):
+    native = django_project.evaluate("tasks.add_natively.submit(4, 5).id")
+
+    django_project.start(MANAGE, "buquet", "worker", "--burst", "--processes=2").wait()
+
+    assert django_project.result(django_project.queue.get(native).output) == ("SUCCESS", 9)
 
 
 @pytest.mark.heavy
@@ -106,6 +117,6 @@ def test_flask_worker_serves_celery_tasks(tmp_path, options):
         project.await_idle()
 
         assert project.queue.get(ids["native"]).output == "Hello, Ada"
-        for name in ("plain", "isolated"):
+        for name in ("plain", "isolated", "bare"):
             result = project.evaluate(f"browser.get('/result/{ids[name]}').json")
             assert result == {"state": "SUCCESS", "value": "Hello, Ada"}
