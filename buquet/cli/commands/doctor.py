@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from datetime import timedelta
 from functools import cache
 from itertools import chain, starmap
@@ -33,6 +33,7 @@ from buquet.client.schedule_sync import describe_undeclared, undeclared_schedule
 from buquet.core import keys, texts
 from buquet.core.calls import describe_type
 from buquet.core.records import ALL_TASK_TYPES, pause_ends
+from buquet.core.schedule import Schedule
 from buquet.errors import BuquetError, DamagedObject, ScheduleNotFound
 from buquet.process.exits import FAILED
 from buquet.store import walk
@@ -221,6 +222,17 @@ def _describe_unreadable_schedules(queue: Queue, readable: set[str]) -> Iterator
                 continue
 
 
+def _describe_overdue_schedules(
+    schedules: Sequence[Schedule], now: datetime, *, has_workers: bool
+) -> Iterator[str]:
+    late = [each for each in schedules if (each.next_run(each.planned_until) or now) < now]
+    if names := [each.name for each in late if not each.beat]:
+        advice = "Let the workers sweep, or start" if has_workers else "Start a worker, or"
+        yield f"Runs of {', '.join(names)} are overdue. {advice} `{hints.program()} sweeper`."
+    if names := [each.name for each in late if each.beat]:
+        yield f"Runs of {', '.join(names)} are overdue. Start `celery beat`."
+
+
 def _check_schedules(queue: Queue) -> Iterator[Finding]:
     now = queue.now()
     schedules = list(queue.schedules)
@@ -238,12 +250,7 @@ def _check_schedules(queue: Queue) -> Iterator[Finding]:
             f"No running worker handles the tasks of {', '.join(unserved)}. Start one, or use "
             f"`{hints.program()} schedule delete`."
         )
-    late = [each.name for each in schedules if (each.next_run(each.planned_until) or now) < now]
-    if late:
-        advice = "Let the workers sweep, or start" if served else "Start a worker, or"
-        faults.append(
-            f"Runs of {', '.join(late)} are overdue. {advice} `{hints.program()} sweeper`."
-        )
+    faults += _describe_overdue_schedules(schedules, now, has_workers=bool(served))
     for fault in faults:
         yield Finding(Level.WARN, "schedules", fault)
     if not faults:

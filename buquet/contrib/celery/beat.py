@@ -3,20 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import copy_context
 from functools import partial
 from typing import Any
 
 import celery.beat
-from celery import schedules
+from celery import schedules, signals
 
 from buquet.client.registry import Registry
 from buquet.concurrency.threads import new_thread
-from buquet.contrib.celery import entries
+from buquet.contrib.celery import control, entries
 from buquet.contrib.celery.attempt import Attempt, running
 from buquet.contrib.celery.scheduler import SENDING_SECONDS, Scheduler
-from buquet.errors import HandlerOutdated
+from buquet.errors import HandlerOutdated, StoreError
 from buquet.handlers.handler import Handler
 from buquet.worker import TaskContext
 
@@ -39,6 +39,25 @@ def scheduler_class(app: Any, given: Any = None) -> Any:
     """Return the scheduler for `celery beat` or `--beat`. `given` is their `--scheduler`."""
     chosen = given or app.conf.beat_scheduler
     return Scheduler if chosen in _DEFAULT_SCHEDULERS else chosen
+
+
+@signals.beat_init.connect  # type: ignore[untyped-decorator]  # Celery has no types
+def _skip_entries_that_workers_send(sender: Any, **_: Any) -> None:
+    """Keep a `--scheduler`, of which `buquet worker` can't know, from sending runs twice."""
+    scheduler = sender.scheduler
+    app = scheduler.app
+    is_ours = app.control_cls is control.Control
+    if not (is_ours and is_left_to_workers(app)) or isinstance(scheduler, Scheduler):
+        return
+    apply_entry = scheduler.apply_entry
+
+    def apply_unless_sent(entry: Any, *arguments: Any, **options: Any) -> None:
+        with suppress(StoreError):  # sending it fails too, which Celery logs
+            if entries.schedule_name(entry) in control.entries_sent_by_workers(app):
+                return
+        apply_entry(entry, *arguments, **options)
+
+    scheduler.apply_entry = apply_unless_sent
 
 
 def _workers_scheduler(app: Any) -> Scheduler | None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterator
+from itertools import chain
 from typing import Any
 
 import celery.app.control
@@ -25,15 +26,26 @@ _RECORD_KEY = "celery"
 """The key in a worker's record under which it describes Celery's worker."""
 
 
-def describe_worker(consumer: Any) -> dict[str, Any]:
+def describe_worker(consumer: Any, *, sends_entries: bool) -> dict[str, Any]:
     """Return the fields that Celery's worker adds to each heartbeat."""
     pool = consumer.pool
     description = {
         "node": consumer.hostname,
         "total": dict(state.total_count.copy()),
         "pool": f"{type(pool).__module__}:{type(pool).__name__}",
+        "sends_entries": sends_entries,
     }
     return {_RECORD_KEY: description}
+
+
+def entries_sent_by_workers(app: Any) -> set[str]:
+    """Return the stored names of the entries of `beat_schedule` that live workers send."""
+    return {
+        name
+        for worker in chain(*_live_workers_by_node(app).values())
+        if worker.extra.get(_RECORD_KEY, {}).get("sends_entries", True)
+        for name in worker.declared_schedules or ()
+    }
 
 
 class Control(celery.app.control.Control):  # type: ignore[misc]  # Celery has no types

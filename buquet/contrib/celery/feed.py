@@ -127,7 +127,7 @@ class Feed(bootsteps.Step):  # type: ignore[misc]  # Celery has no types
             queue_names=tuple(dict.fromkeys(names)),
             on_ending=partial(self._announce_shutdown, settings.on_ending),
             on_grace_over=self._abandon_calls,
-            describe=partial(control.describe_worker, consumer),
+            describe=partial(control.describe_worker, consumer, sends_entries=bool(self.guest)),
         )
         if consumer.hub:
             consumer.hub.add_reader(self._receiver, self._receive)

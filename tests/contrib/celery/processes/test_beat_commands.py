@@ -82,6 +82,24 @@ def test_all_kinds_of_scheduler_and_the_last_release_send_each_run_once(tmp_path
         assert (listed[0], listed[1], listed[3]) == ("often", "every 2s", "plain.tick\n")
 
 
+def test_another_scheduler_leaves_the_entries_to_a_live_buquet_worker(tmp_path):
+    (tmp_path / "own.py").write_text(
+        "import celery.beat\nclass Scheduler(celery.beat.Scheduler): ..."
+    )
+    with Project(tmp_path, "plain", SETTINGS=settings_with("plain.tick")) as project:
+        worker = project.start_worker()
+        project.await_event("tick")
+        project.start_celery("beat", "--scheduler=own:Scheduler")
+        await_more_ticks(project, 5)
+
+        sent = list(project.queue.list(task_type="plain.tick"))
+        assert all("celery_sender" in task.headers for task in sent)
+
+        worker.stop()
+        project.start_celery(*WORKER)
+        await_more_ticks(project)
+
+
 def test_stopping_worker_sends_the_schedule_until_its_long_task_ends(tmp_path):
     with Project(tmp_path, "plain", SETTINGS=settings_with("plain.tick")) as project:
         worker = project.start_worker()

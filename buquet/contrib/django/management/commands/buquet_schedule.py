@@ -70,4 +70,5 @@ class Command(QueueCommand):
             due = schedule.next_run(now)
             state = f"next at {rfc3339(due)}" if due else why_no_next_run(schedule)
             zone = f"\t{schedule.timezone}" if schedule.cron else ""
-            self.stdout.write(f"{schedule.name}\t{schedule.task_type}\t{state}{zone}")
+            task = schedule.task_name if schedule.beat else schedule.task_type
+            self.stdout.write(f"{schedule.name}\t{task}\t{state}{zone}")
