@@ -139,7 +139,7 @@ class Rules:
         """
         if task.lost_count > 0 or task.max_retries == 0:
             return True
-        if task.kind in self._at_most_once_kinds:
+        if self._at_most_once_kinds and task.kind in self._at_most_once_kinds:
             return True
         return (
             bool(self._roster.peers)
