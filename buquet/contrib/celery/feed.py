@@ -121,6 +121,8 @@ class Feed(bootsteps.Step):  # type: ignore[misc]  # Celery has no types
         consumer.app._registry.load()  # noqa: SLF001
         startup.warn_of_differences(consumer)
         settings = self._worker.settings
+        if self.guest and settings.queue_names is None:
+            startup.warn_of_unserved_routes(consumer.app, names)
         self._worker.settings = evolve(
             settings,
             threads=_slots(consumer.controller),

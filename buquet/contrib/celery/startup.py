@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import ExitStack
 from typing import Any
 
@@ -12,7 +12,7 @@ from celery import bootsteps
 from celery.app.defaults import DEFAULTS
 from celery.concurrency import solo, thread
 
-from buquet.contrib.celery import beat, retention
+from buquet.contrib.celery import beat, retention, routing
 from buquet.worker import RunReport, Worker
 from buquet.worker.settings import MAX_DURATION
 
@@ -58,6 +58,18 @@ def warn_of_differences(consumer: Any) -> None:
     """Name all settings of a starting worker that have no effect, in one warning."""
     if problems := list(_differences(consumer)):
         logger.warning("This Celery app works differently on buquet. %s", " ".join(problems))
+
+
+def warn_of_unserved_routes(app: Any, served: Collection[str]) -> None:
+    """Name the queues that tasks are routed to, but that a worker doesn't serve by default."""
+    routed = {routing.own_queue(app, name) for name in list(app.tasks)}
+    if others := sorted(routed.difference(served)):
+        logger.warning(
+            "This worker doesn't serve these queues of your Celery tasks: %s. Unless other workers "
+            "do, pass --queue-name %s.",
+            ", ".join(others),
+            ",".join([*dict.fromkeys(served), *others]),
+        )
 
 
 def _differences(consumer: Any) -> Iterator[str]:

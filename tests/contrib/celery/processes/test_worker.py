@@ -125,10 +125,19 @@ def test_unchanged_app_leaves_a_queue_that_only_a_route_names(tmp_path):
         routed = project.send("render.s()")
         plain = project.send("add.s(1, 2)")
 
-        assert project.start_worker("--burst").wait() == 0
+        worker = project.start_worker("--burst")
 
+        assert worker.wait() == 0
         assert project.result(plain) == ("SUCCESS", 3)
         assert project.result(routed).state == "PENDING"
+        assert "pass --queue-name celery,gpu." in worker.log
+
+
+def test_command_for_an_unchanged_app_names_the_missing_loader(tmp_path):
+    with Project(tmp_path, "unchanged") as project:
+        done = project.run("-m", "buquet", "sweep", "unchanged:app.worker", status=2)
+
+        assert "set CELERY_LOADER" in " ".join(done.stderr.split())
 
 
 def test_program_can_run_several_bursts_on_celerys_worker(project):
