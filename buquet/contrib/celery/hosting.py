@@ -95,8 +95,10 @@ def _pool_name(app: Any, settings: Settings, handlers: list[Handler]) -> Any:
     ]
     if any(execution.own_options(runner.function).get("isolate") for runner in runners):
         return "prefork"
-    if settings.threads > 1 or startup.uses_threads(app):
+    if startup.uses_threads(app):
         return "threads"
+    if settings.threads > 1:  # Celery's threads would ignore the limits
+        return "prefork" if startup.has_time_limits(app) else "threads"
     return app.conf.worker_pool
 
 

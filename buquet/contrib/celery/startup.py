@@ -82,10 +82,11 @@ def _differences(consumer: Any) -> Iterator[str]:
     if any(isinstance(step, bootsteps.ConsumerStep) for step in consumer.steps):
         yield "A ConsumerStep receives no messages, since there is no broker."
     has_no_children = isinstance(consumer.pool, thread.TaskPool | solo.TaskPool)
-    if consumer.app._registry.feed.guest and has_no_children and _has_time_limits(consumer.app):  # noqa: SLF001
-        yield "Time limits don't apply in threads. Use --processes instead of --threads."
+    if consumer.app._registry.feed.guest and has_no_children and has_time_limits(consumer.app):  # noqa: SLF001
+        yield "Time limits apply only in the prefork pool, which worker_pool can choose."
 
 
-def _has_time_limits(app: Any) -> bool:
+def has_time_limits(app: Any) -> bool:
+    """Return whether the app or any of its tasks declares a time limit."""
     own_limits = (task.time_limit or task.soft_time_limit for task in app.tasks.values())
     return bool(app.conf.task_time_limit or app.conf.task_soft_time_limit or any(own_limits))

@@ -80,6 +80,7 @@ def test_processes_are_one_pool_with_health_files_metrics_and_max_tasks(project)
     [
         pytest.param(["--threads=3"], {}, 1, id="threads"),
         pytest.param([], {"worker_concurrency": 3}, 3, id="worker_concurrency"),
+        pytest.param(["--threads=3"], {"task_time_limit": 600}, 3, id="time limit"),
         pytest.param(
             [],
             {"worker_pool": "threads", "worker_concurrency": 3},
@@ -167,9 +168,9 @@ def test_any_revoke_stops_an_isolated_task_even_with_threads(project):
 
 
 def test_settings_without_effect_cause_one_warning(project):
-    settings = {"worker_send_task_events": True, "task_time_limit": 60}
+    settings = {"worker_send_task_events": True, "task_time_limit": 60, "worker_pool": "threads"}
 
-    worker = project.start_worker("--threads=2", "--burst", SETTINGS=json.dumps(settings))
+    worker = project.start_worker("--burst", SETTINGS=json.dumps(settings))
 
     assert worker.wait() == 0
     [warning] = [line for line in worker.log.splitlines() if "works differently" in line]
