@@ -22,14 +22,9 @@ class Lock:
     Args:
         max_span: a stored lease that ends further ahead than this is ignored. Otherwise, after the
             clock is set back, it would keep out every process that tries only once.
-        worker_id: the worker that takes the lock. The lock then ends with that worker's lease.
     """
 
-    def __init__(
-        self, ledger: Ledger, chore: str, max_span: timedelta = timedelta.max, worker_id: str = ""
-    ) -> None:
-        self._worker_id = worker_id
-        self._holders_worker_id = ""
+    def __init__(self, ledger: Ledger, chore: str, max_span: timedelta = timedelta.max) -> None:
         self._max_span = max_span
         self._ledger = ledger
         self._key = keys.lock_key(chore)
@@ -55,8 +50,7 @@ class Lock:
             now = self._ledger.now()
             # A lease that ends more than `span` from now is ignored: the clock has been set back.
             if now < self._until <= now + span:
-                is_held = not self._is_mine and priority <= self._holders_priority
-                if is_held and not self._has_holder_died(now):
+                if not self._is_mine and priority <= self._holders_priority:
                     return False
                 if self._is_mine and now + span / 2 < self._until:
                     return True
@@ -78,18 +72,10 @@ class Lock:
         if now < self._until:
             self._write(now + after, after, note=note)
 
-    def _has_holder_died(self, now: datetime) -> bool:
-        if not self._holders_worker_id:
-            return False
-        record = self._ledger.workers.read(self._holders_worker_id)
-        return record is None or record.is_lapsed_at(now)
-
     def _write(self, until: datetime, span: timedelta, priority: int = 0, note: str = "") -> bool:
         fields: dict[str, object] = {"by": self._ledger.by, "until": rfc3339(until)}
         if priority:
             fields["priority"] = priority
-        if self._worker_id:
-            fields["worker"] = self._worker_id
         if note:
             fields["note"] = note
         body = json.dumps(fields).encode()
@@ -110,21 +96,18 @@ class Lock:
             self._until = EPOCH
             return
         now = self._ledger.now()
-        until, self._holders_priority, self._holders_worker_id, self.note = _parse(
-            current.body, now
-        )
+        until, self._holders_priority, self.note = _parse(current.body, now)
         # Respect the holder's lease for at most `span`. Otherwise, a process that does the job once
         # a day, or has a wrong clock, would lock out those that do it every minute.
         self._until = min(until, now + span) if until - now <= self._max_span else now
         self._etag = current.etag
 
 
-def _parse(body: bytes, now: datetime) -> tuple[datetime, int, str, str]:
-    """Return the end of a stored lock's lease, and its holder's priority, worker id and note."""
+def _parse(body: bytes, now: datetime) -> tuple[datetime, int, str]:
+    """Return the end of a stored lock's lease, and its holder's priority and note."""
     try:
         fields = codec.loads(body)
         until = max(datetime.fromisoformat(fields["until"]), now)
-        worker_id, note = str(fields.get("worker", "")), str(fields.get("note", ""))
-        return until, int(fields.get("priority", 0)), worker_id, note
+        return until, int(fields.get("priority", 0)), str(fields.get("note", ""))
     except (ValueError, KeyError, TypeError):
-        return now, 0, "", ""  # nobody holds a lock that can't be read
+        return now, 0, ""  # nobody holds a lock that can't be read

@@ -7,7 +7,6 @@ from itertools import count
 import pytest
 
 from buquet import PermanentError, Queue, Sweeper, TaskStatus
-from buquet.core.keys import lock_key
 from tests.fleet.fleet import new_fleet
 from tests.simulation.engine import Process
 from tests.simulation.faults.planting import returns, skip, with_altered
@@ -174,19 +173,6 @@ def test_dependents_start_although_the_replacement_dies_as_it_deletes_the_lock_f
 def test_dependents_wait_only_for_the_lease_and_a_sweep_on_another_machine(store, workflow):
     seconds = LEASE_SECONDS + SWEEP_SECONDS + 3
     assert_finishes_after_each_kill(store, workflow, seconds, shares_machine=False)
-
-
-def test_the_sweep_lock_ends_with_its_workers_lease():
-    with new_fleet(1, "postgres") as fleet:
-        fleet.start(types=("other",))
-        fleet.run(SWEEP_SECONDS - 15)
-        fleet.start(types=("other",))
-        fleet.run(20)  # the first worker has just swept
-        fleet.processes[0].die()
-
-        fleet.run(LEASE_SECONDS + SWEEP_SECONDS - 15)
-
-        assert fleet.workers[1].id.encode() in fleet.queue.store.get(lock_key("sweep")).body
 
 
 def lose_wake_up(fleet, task_id):
