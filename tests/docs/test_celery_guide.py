@@ -66,7 +66,8 @@ def test_first_app_runs_and_is_swept_from_cron(folder):
     send = "from jobs import add; add.delay(1, 2); add.apply_async((3, 4), expires=0)"
     python(folder, "-c", send)
     (folder / ".venv").symlink_to(sys.prefix)
-    cron_command = blocks(PAGE, "")[0].lstrip("* ").replace("/srv/app", str(folder))
+    variable, job = blocks(PAGE, "")[0].replace("/srv/app", str(folder)).splitlines()
+    cron_command = f"export {variable}; {job.lstrip('* ')}"
     [worker_command] = [each for each in blocks(PAGE, "sh") if "buquet worker jobs" in each]
 
     subprocess.run(["sh", "-c", cron_command], check=True)
