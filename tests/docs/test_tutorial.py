@@ -16,8 +16,10 @@ FOLDER = "/tmp/tutorial"
 
 
 @pytest.fixture
-def folder(tmp_path: Path) -> Path:
+def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A folder with the files that the page says to save."""
+    # Otherwise the worker would find the lock file that a failed run has left for the same URL.
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
     for code in blocks(PAGE, "python"):
         (tmp_path / code.partition("\n")[0].removeprefix("# ")).write_text(code)
     return tmp_path.resolve()
