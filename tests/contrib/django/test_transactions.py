@@ -330,10 +330,11 @@ def test_a_duplicate_is_known_after_the_block(configure):
 
 
 @each_way
-def test_equal_unique_calls_of_one_commit_run_once_however_fast_the_worker_is(submit):
+def test_equal_unique_calls_of_one_commit_make_one_task_however_soon_it_ends(submit):
     with transaction.atomic():
         first = submit(unique=True)
-        transaction.on_commit(make_worker(check=False).drain)
+        # This frees the key. A drain would also forward the second row, before the first task ends.
+        transaction.on_commit(lambda: get_queue().cancel(first.id))
         second = submit(unique=True)
     with transaction.atomic():
         third = submit(unique=True)

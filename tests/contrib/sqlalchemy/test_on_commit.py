@@ -32,6 +32,7 @@ from buquet import (
     Worker,
     connect,
 )
+from buquet.client import capture
 from buquet.contrib.flask import Buquet, sessions  # noqa: F401 -- it searches the heap once
 from buquet.contrib.sqlalchemy import Outbox, submit_on_commit
 from buquet.store import MemoryStore
@@ -442,6 +443,22 @@ def test_a_worker_leaves_the_end_of_a_session_to_the_app(sqlite):
 
     assert seen == [seen[0]] * 3
     assert unsaved == 1
+
+
+def test_equal_unique_calls_of_one_commit_make_one_task_however_soon_it_ends(sqlite):
+    with connect("memory:") as queue, Session(sqlite) as session:
+        store = capture.store
+
+        def store_and_free_the_key(*arguments):
+            store(*arguments)
+            queue.cancel_many(status="pending")
+
+        with patch("buquet.client.on_commit.store", store_and_free_the_key):
+            for _ in range(2):
+                submit_on_commit(("job", 1, {"unique": True}), session=session, queue=queue)
+            session.commit()
+
+        assert len(list(queue.list())) == 1
 
 
 def test_a_task_that_only_reads_expires_no_row_of_its_caller(site):
