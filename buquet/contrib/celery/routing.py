@@ -74,8 +74,9 @@ def call_options(app: Any, name: str, queue: Any, priority: int | None) -> dict[
     retries = getattr(function, "max_retries", 3)
     if retries is None or not 0 <= retries <= MAX_RETRIES_IN_ONE_TASK:
         retries = MAX_RETRIES_IN_ONE_TASK
+    bounded = max(-100, min(100, int(priority or 0)))
     return {
-        "priority": max(-100, min(100, int(priority or 0))) * _sign_of_priorities(app, queue),
+        "priority": bounded and bounded * _sign_of_priorities(app, queue),
         "max_retries": getattr(function, "buquet", {}).get("max_retries", CRASH_RETRIES + retries),
         "retry_policy": _AFTER_A_KILL,
     }
