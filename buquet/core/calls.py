@@ -7,6 +7,9 @@ from typing import Any
 DJANGO_PREFIX = "django:"
 """The prefix of the task types of `django.tasks`. All functions of a Django queue share a type."""
 
+CELERY_PREFIX = "celery."
+"""The prefix of the names of the tasks that Celery adds to each app."""
+
 QUEUE_SEPARATOR = ":::"
 """It has only characters of a task type, so that the result is a valid type in keys."""
 
@@ -16,7 +19,30 @@ SHOWN_KEY = "__shown__"
 
 def shown_input(input: Any) -> Any:
     """Return what lists, filters and the dashboard may reveal of an input."""
-    return input.get(SHOWN_KEY, input) if isinstance(input, dict) else input
+    if not isinstance(input, dict):
+        return input
+    if SHOWN_KEY in input:
+        return input[SHOWN_KEY]
+    is_celery_call = input.keys() == {"args", "kwargs", "request", "queue"}
+    return _shown_call_of_0_13(input) if is_celery_call else input
+
+
+def _shown_call_of_0_13(call: dict[str, Any]) -> dict[str, Any]:
+    """Version 0.13 stored the `argsrepr` of a call and of its later steps, but no `SHOWN_KEY`."""
+    if has_repr_option([call["args"], call["kwargs"]]):
+        return {"args": "(...)", "kwargs": "{...}"}
+    request = call["request"]
+    if not (isinstance(request, dict) and has_repr_option(request)):
+        return call
+    return {name: request.get(f"{name}repr", call[name]) for name in ("args", "kwargs")}
+
+
+def has_repr_option(value: Any) -> bool:
+    """Return whether any signature of Celery's in a value has `argsrepr` or `kwargsrepr`."""
+    if isinstance(value, dict):
+        has_own = "argsrepr" in value or "kwargsrepr" in value
+        return has_own or any(map(has_repr_option, value.values()))
+    return isinstance(value, list | tuple) and any(map(has_repr_option, value))
 
 
 def type_in_queue(task_type: str, queue_name: str | None) -> str:

@@ -12,6 +12,7 @@ from typing import Any
 
 from attrs import evolve, field, frozen
 
+from buquet.core.calls import without_queue
 from buquet.core.records import WorkerRecord
 from buquet.core.times import require_timezone
 from buquet.pickles import public
@@ -86,4 +87,4 @@ def may_declare(worker: WorkerRecord, name: str, task_type: str) -> bool:
 
 def knows_task(worker: WorkerRecord, task_type: str) -> bool:
     """Return whether a worker's code has a task type, even if it leaves that type to others."""
-    return task_type in worker.queue_by_type or task_type in worker.task_types
+    return without_queue(task_type) in worker.queue_by_type or task_type in worker.task_types

@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta
 from itertools import accumulate
 from typing import Any
 
-from buquet.core.calls import describe_type
+from buquet.core.calls import CELERY_PREFIX, describe_type, queue_in_type, without_queue
 from buquet.core.records import ALL_TASK_TYPES
 from buquet.core.times import format_duration
 
@@ -111,6 +111,15 @@ def some(names: Sequence[str], width: int = 160) -> str:
 
 
 def task_types(names: Sequence[str]) -> str:
-    """Join the names of task types, or return only their number if the list is too long."""
-    every = ", ".join(map(describe_type, names)) or "nothing"
-    return every if len(every) <= 200 else count(len(names), "task type")
+    """Join the names of task types, or return only their number if the list is too long.
+
+    A type counts once, in however many queues it is served. Celery's own tasks don't count.
+
+    >>> task_types(["add", "add:::mail", "render:::gpu", "celery.map"])
+    'add, render in queue gpu'
+    """
+    served = set(names)
+    own = [name for name in names if not name.startswith(CELERY_PREFIX)] or names
+    shown = [name for name in own if not (queue_in_type(name) and without_queue(name) in served)]
+    every = ", ".join(map(describe_type, shown)) or "nothing"
+    return every if len(every) <= 200 else count(len(set(map(without_queue, shown))), "task type")

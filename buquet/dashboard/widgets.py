@@ -14,16 +14,21 @@ from buquet.client import hints
 from buquet.client.change.actions import ACTIONS
 from buquet.client.query.stats import LateCount
 from buquet.client.queue import Queue
-from buquet.core import texts
+from buquet.core import celery_states, texts
 from buquet.core.backlog import is_retrying
 from buquet.core.model import Task
 from buquet.core.records import Progress
-from buquet.dashboard.markup import Markup, markup, tag
+from buquet.dashboard.markup import Markup, escape_lines, markup, tag
 from buquet.dashboard.page import Request, first_value
 from buquet.dashboard.snapshot import SnapshotCache
 
+MAX_TEXT_CHARACTERS = 20_000
+"""How many characters of an input, an output or an error a page shows."""
+
 MAX_UNWRAPPED_CHARACTERS = 16
 """A name of up to this many characters gets no line-break hints, since it fits in any column."""
+
+MAX_STATE_CHARACTERS = 200
 
 
 @frozen
@@ -103,6 +108,8 @@ def badge(status: str) -> Markup:
 
 def status_badge(task: Task) -> Markup:
     """Return a task's status badge. A pending task may show as waiting or retrying."""
+    if celery_states.is_continued(task):  # its outcome is that of a later task
+        return tag.span("continued", class_="badge archived")
     if task.is_waiting:
         kind = "waiting"
     elif is_retrying(task):
@@ -110,6 +117,19 @@ def status_badge(task: Task) -> Markup:
     else:
         kind = task.status
     return tag.span(kind, class_=f"badge {task.status}")
+
+
+def status_and_link(view: View, task: Task) -> Markup:
+    """Return a task's status badge, and a link to the task."""
+    name = with_wrap_points(task.name)
+    return markup(status_badge(task), " ", view.link_to_task(task.id, name, " ", short_id(task.id)))
+
+
+def preformatted(text: str) -> Markup:
+    """Return a block with the start of a text that may be long."""
+    left = len(text) - MAX_TEXT_CHARACTERS
+    omission = note(f"{left:,} more characters are not shown.") if left > 0 else None
+    return markup(tag.pre(escape_lines(text[:MAX_TEXT_CHARACTERS]), tabindex="0"), omission)
 
 
 def ago(moment: datetime | None, now: datetime, *, units: int = 2) -> Markup | None:
@@ -121,7 +141,9 @@ def ago(moment: datetime | None, now: datetime, *, units: int = 2) -> Markup | N
 
 
 def progress_bar(progress: Progress) -> Markup:
-    """Return a progress bar with its percentage and text."""
+    """Return a progress bar with its percentage and text, or the state of a Celery app's call."""
+    if state := celery_states.text_of_progress(progress):
+        return markup(state[:MAX_STATE_CHARACTERS])
     done = min(max(progress.fraction, 0.0), 1.0)
     bar = tag.progress(f"{done:.0%}", value=f"{done:.3f}", max="1", aria_label="progress")
     return markup(bar, f" {done:.0%} {progress.text}")

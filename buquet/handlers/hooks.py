@@ -19,11 +19,15 @@ Function = TypeVar("Function", bound=Callable[..., Any])
 
 
 class HandlerWithHooks(Protocol):
-    """The part of a handler that is needed to call the hooks of its tasks."""
+    """The part of a handler that is needed to report on its tasks."""
 
     @property
     def hooks(self) -> TaskHooks:
         """The hooks of the registry that has declared the handler."""
+
+    @property
+    def is_at_most_once(self) -> bool:
+        """Whether a task that is cut off fails, however many retries it has left."""
 
 
 @define(eq=False, kw_only=True)

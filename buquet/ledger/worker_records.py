@@ -15,7 +15,7 @@ from attrs import define, evolve, field
 from buquet.clock import EPOCH
 from buquet.concurrency.fan_out import act_on_each
 from buquet.concurrency.shield import shielded
-from buquet.core import codec, keys
+from buquet.core import codec, keys, packed_types
 from buquet.core.model import Batch, Task, TaskStatus
 from buquet.core.records import Progress, WorkerRecord
 from buquet.errors import DamagedObject, StoreUnavailable
@@ -79,7 +79,7 @@ class WorkerRecords:
         `on_missing` is called if the record to replace has been deleted.
         """
         key = keys.worker_key(record.id)
-        body = codec.encode_record(record)
+        body = codec.encode_record(packed_types.packed(record))
         for _ in self._tries(MAX_TRIES):
             result = put_if_unchanged(self._store, key, body, expected=etag, tries=self._tries)
             if isinstance(result, str):

@@ -10,8 +10,8 @@ import pytest
 
 from buquet import PermanentError, Queue, StoreUnavailable, Worker
 from buquet.dashboard import Dashboard
+from buquet.dashboard.budget import MAX_STORE_REQUESTS_PER_PAGE
 from buquet.dashboard.snapshot import REFRESH_SECONDS
-from buquet.dashboard.tasks import MAX_STORE_REQUESTS_PER_PAGE
 from buquet.store import MemoryStore
 from buquet.testing import FakeClock, FaultyStore
 from tests.dashboard.browser import TOKEN, Browser

@@ -3,28 +3,27 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
 from datetime import timedelta
-from threading import Event, Thread
+from threading import Event
 from typing import TYPE_CHECKING
 
 import pytest
 from attrs import frozen
 
 from buquet import Queue, StoreUnavailable
-from buquet.cli.commands.dashboard import _listen
 from buquet.core.records import Progress
 from buquet.dashboard import Dashboard
 from buquet.store import MemoryStore
 from buquet.testing import FakeClock, FaultyStore
 from tests.dashboard.browser import TOKEN
 from tests.dashboard.failures import fail_tasks
+from tests.dashboard.serving import serving
 from tests.support.chromium import Chromium
 from tests.support.values import HOSTILE_TEXT
 from tests.support.workers import claim_task, write_heartbeat
 
 if TYPE_CHECKING:
-    from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
+    from wsgiref.types import StartResponse, WSGIEnvironment
 
 pytestmark = pytest.mark.long
 
@@ -44,19 +43,6 @@ class Site:
     @property
     def path(self) -> str:
         return self.window.url.removeprefix(self.url)
-
-
-@contextmanager
-def serving(app: WSGIApplication) -> Iterator[str]:
-    with _listen("127.0.0.1", 0) as server:
-        server.set_app(app)
-        thread = Thread(target=server.serve_forever, args=(0.01,))
-        thread.start()
-        try:
-            yield f"http://localhost:{server.server_port}"
-        finally:
-            server.shutdown()
-            thread.join()
 
 
 @pytest.fixture

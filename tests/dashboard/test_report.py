@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from buquet import Queue, Sweeper
-from buquet.dashboard import report, tasks
+from buquet.dashboard import budget, report
 from buquet.testing import FakeClock, FaultyStore
 from tests.dashboard.browser import Browser, ids_on, open_page
 from tests.dashboard.failures import fail_tasks
@@ -37,7 +37,7 @@ def test_the_page_stays_within_its_requests_and_says_so(clock: FakeClock) -> Non
 
     page = open_page(queue, "/report")
 
-    assert len(queue.store.calls) <= tasks.MAX_STORE_REQUESTS_PER_PAGE
+    assert len(queue.store.calls) <= budget.MAX_STORE_REQUESTS_PER_PAGE
     assert "covers only a part of the queue: 498 tasks. Search further" in page.text
     assert "only a part" not in open_page(queue, "/report?further=1").text
 

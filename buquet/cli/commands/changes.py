@@ -8,7 +8,7 @@ from datetime import timedelta
 from typing import Annotated, Any
 
 import typer
-from attrs import asdict, field, frozen
+from attrs import asdict, evolve, field, frozen
 
 from buquet.cli.options import (
     DependsOn,
@@ -22,10 +22,18 @@ from buquet.cli.options import (
     parse_seconds,
 )
 from buquet.cli.output import lists, show
-from buquet.cli.selection import Selector, count_late, find_dependencies, resolve_ids
+from buquet.cli.selection import (
+    Named,
+    Selector,
+    count_late,
+    find_dependencies,
+    resolve,
+    task_ids_of,
+)
 from buquet.cli.session import Session
 from buquet.client.change.actions import ACTIONS
 from buquet.client.change.update import CancelReport, ChangeReport, expired_notice
+from buquet.client.query.celery_lookup import Call, Group
 from buquet.client.queue import Queue
 from buquet.core import keys, texts
 from buquet.core.model import Task, TaskStatus
@@ -190,6 +198,11 @@ def _reporting_expired_tasks(queue: Queue) -> Iterator[set[str]]:
                 show.note(expired_notice(len(expired_ids)))
 
 
+def _is_unsent(call: Call) -> bool:
+    is_awaited = call.sender is not None and not call.sender.status.is_final
+    return is_awaited and not call.is_open_chord
+
+
 _JsonReport = dict[str, Any]
 """The JSON report of a bulk change: task ids by what happened to them, and errors by id."""
 
@@ -219,17 +232,47 @@ class _BulkCommand:
 
     def _change_by_ids(self, queue: Queue, typed: list[str], expired_ids: set[str]) -> int:
         """Change and show the tasks whose ids were typed. Return the exit code."""
-        ids, errors = resolve_ids(queue, typed)
+        named, errors = resolve(queue, typed)
+        action = ACTIONS[self.action]
+        revoked_count = 0
+        if action.ends_tasks:
+            named, revoked_count = self._revoke_unsent_steps(queue, named)
+        ids = task_ids_of(named, action.statuses)
         report = queue.change_many(self.action, ids, dry_run=self.is_dry_run, **self.options)
         if self.action == "expire":  # these tasks are the result, not a side effect
             expired_ids.difference_update(ids)
         errors += report.errors.values()
-        code = show.report_errors(errors, has_no_success=not report.changed)
+        code = show.report_errors(errors, has_no_success=not (report.changed or revoked_count))
         with self._ids_to_stderr_if_stdout_fails(self._json_report(report)):
             self._show_tasks(queue, report.changed)
         if self.is_dry_run and report.changed:
             show.note("Nothing was changed. This is a preview.")
         return code
+
+    def _revoke_unsent_steps(self, queue: Queue, named: list[Named]) -> tuple[list[Named], int]:
+        """Revoke the steps that Celery has yet to send. Return what is left, and their number.
+
+        Ending the task that such a step waits for would also end the steps before it.
+        """
+        left: list[Named] = []
+        number = 0
+        for each in named:
+            if isinstance(each, str):
+                left.append(each)
+                continue
+            calls = each.parts if isinstance(each, Group) else [each]
+            others = [call for call in calls if not _is_unsent(call)]
+            for call in filter(_is_unsent, calls):
+                if sent := None if self.is_dry_run else queue.inspector.revoke_unsent(call):
+                    left.append(sent.id)
+                    continue
+                number += 1
+                done = "would be" if self.is_dry_run else "is"
+                show.note(f"{texts.clean(call.id)} {done} revoked. The steps before it still run.")
+            has_more_to_end = any(call.status and not call.status.is_final for call in others)
+            if has_more_to_end or len(others) == len(calls):
+                left.append(evolve(each, parts=others) if isinstance(each, Group) else each)
+        return left, number
 
     def _change_in_chunks(self, queue: Queue, ids: Sequence[str]) -> int:
         """Change the tasks that filters found, and print their number. Return the exit code."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import timedelta
 from functools import cache, lru_cache, partial
 from itertools import chain, groupby, islice
@@ -15,16 +15,23 @@ from attrs import evolve
 from buquet.cli import selection
 from buquet.cli.commands.stats import live_workers
 from buquet.cli.options import TaskIds, choice, duration, flag, option
-from buquet.cli.output import lists, show, tables
+from buquet.cli.output import celery, lists, show, tables
 from buquet.cli.output.lists import Layout, parse_fields
 from buquet.cli.output.pauses import print_pause_notice
-from buquet.cli.selection import Selector, resolve_ids
+from buquet.cli.selection import (
+    MAX_REQUESTS_FOR_CELERY_ID,
+    Named,
+    Selector,
+    resolve,
+    resolve_ids,
+    task_ids_of,
+)
 from buquet.cli.session import Session
-from buquet.client.query.inspector import expand_batch_prefix_to_task_id
+from buquet.client.query.celery_lookup import Call, Group
 from buquet.client.query.listing import CACHED_BATCHES, MAX_FIRST_PAGE_REQUESTS
 from buquet.client.query.stats import LateCount
 from buquet.client.queue import Queue
-from buquet.core import keys, texts, timing
+from buquet.core import celery_calls, celery_states, keys, texts, timing
 from buquet.core.backlog import is_late
 from buquet.core.calls import describe_type
 from buquet.core.commit import task_in
@@ -37,7 +44,7 @@ from buquet.core.records import (
     queue_of,
 )
 from buquet.core.times import fields_as_json
-from buquet.errors import InvalidOptions, TaskNotFound, WaitTimeout
+from buquet.errors import BuquetError, InvalidOptions, TaskNotFound, WaitTimeout
 from buquet.process import stdout
 from buquet.process.exits import DONE, FAILED
 
@@ -54,10 +61,11 @@ def status(session: Session, *, task_ids: TaskIds) -> None:
     Example: buquet status 8f3a
     """
     with session.queue() as queue:
-        tasks, code = read_tasks(queue, [expand_batch_prefix_to_task_id(each) for each in task_ids])
+        named, errors = resolve(queue, task_ids, may_guess=True)
+        tasks, code = _read_each(queue, map(_as_task_id, named), errors)
         alive = cache(partial(live_workers, queue))
         if session.as_json:
-            documents = [_status_as_json(queue, task, alive) for task in tasks]
+            documents = [_status_as_json(queue, each, alive) for each in tasks]
             is_one = len(task_ids) == 1 and task_ids != ["-"]
             show.say_json(documents[0] if is_one else documents)
         else:
@@ -70,7 +78,7 @@ GetLiveWorkers = Callable[[], Sequence[WorkerRecord]]
 
 
 def _show_statuses(
-    session: Session, queue: Queue, tasks: Sequence[Task], alive: GetLiveWorkers
+    session: Session, queue: Queue, tasks: Sequence[Task | Call | Group], alive: GetLiveWorkers
 ) -> None:
     """Show tasks, and say if a pause or the lack of a handler keeps one pending."""
     paused = cache(queue.paused)
@@ -79,7 +87,7 @@ def _show_statuses(
         if number:
             show.say()
         _show_status(queue, task, alive)
-        if task.status is TaskStatus.PENDING:
+        if isinstance(task, Task) and task.status is TaskStatus.PENDING:
             queues = queue.inspector.queue_by_type(alive())
             may_be_paused = any(key.startswith(QUEUE_PAUSE_PREFIX) for key in paused())
             if may_be_paused and not queue_of(task.task_type, queues) and import_app():
@@ -91,7 +99,12 @@ def _show_statuses(
                 show.note(f"No running worker has a handler for {name}.")
 
 
-def _status_as_json(queue: Queue, task: Task, alive: GetLiveWorkers) -> dict[str, object]:
+def _status_as_json(
+    queue: Queue, task: Task | Call | Group, alive: GetLiveWorkers
+) -> dict[str, object]:
+    if not isinstance(task, Task):
+        return celery.call_as_json(task) if isinstance(task, Call) else celery.group_as_json(task)
+    chord = queue.inspector.celery().chord(task) if celery_calls.is_join(task) else None
     progress = queue.inspector.progress(task)
     awaited = _describe_wait(queue, task, alive)
     return {
@@ -101,15 +114,32 @@ def _status_as_json(queue: Queue, task: Task, alive: GetLiveWorkers) -> dict[str
         **_with_current_lease_expiry(queue, task).to_dict(),
         "progress": fields_as_json(progress) if progress else None,
         "dependencies": tables.tree_as_json(queue.inspector.tree(task)),
+        **({"parts": celery.parts_as_json(chord)} if chord else {}),
     }
 
 
-def _show_status(queue: Queue, task: Task, alive: GetLiveWorkers) -> None:
+def _show_status(queue: Queue, task: Task | Call | Group, alive: GetLiveWorkers) -> None:
+    if isinstance(task, Call):
+        celery.show_unsent_call(task)
+    elif isinstance(task, Group):
+        celery.show_group(task)
+    else:
+        _show_task(queue, task, alive)
+
+
+def _show_task(queue: Queue, task: Task, alive: GetLiveWorkers) -> None:
     now = timing.now_or_last_change(task, queue.now())
     progress = queue.inspector.progress(task) or task.last_progress
     task = _with_current_lease_expiry(queue, task)
-    tables.show_task(task, now, progress, _describe_wait(queue, task, alive))
-    tables.show_tree(queue.inspector.tree(task))
+    lookup = queue.inspector.celery()
+    state = None
+    if celery_calls.id_of(task) and not task.status.is_final:
+        state = celery_states.current_state(task, progress, lookup.noted_state(task))
+    tables.show_task(task, now, progress, _describe_wait(queue, task, alive), state)
+    if celery_calls.is_join(task):
+        celery.show_parts(lookup.chord(task))
+    else:
+        tables.show_tree(queue.inspector.tree(task))
     if is_late(task, now, {}):
         show.print_late_tasks_notice(LateCount(1, has_workers=bool(alive())))
     elif task.is_lease_expired_at(now):
@@ -139,16 +169,32 @@ def _describe_blocking_limit(queue: Queue, task: Task, alive: GetLiveWorkers) ->
 
 def read_tasks(queue: Queue, typed: Sequence[str]) -> tuple[list[Task], int]:
     """Return the tasks with these ids, and the command's exit code. Report ids that are missing."""
-    ids, errors = resolve_ids(queue, typed)
-    tasks = []
+    tasks, code = _read_each(queue, *resolve_ids(queue, typed))
+    return [task for task in tasks if isinstance(task, Task)], code
+
+
+def _as_task_id(named: Named) -> Named:
+    """Return the id of the task of a call or a chord, and leave anything else as it is."""
+    task = None if isinstance(named, str) else named.own_task
+    return task.id if task else named
+
+
+def _read_each(
+    queue: Queue, named: Iterable[Named], errors: list[BuquetError]
+) -> tuple[list[Task | Call | Group], int]:
+    """Replace each task's id with the task. Report all errors, and also return the exit code."""
+    found: list[Task | Call | Group] = []
     load = lru_cache(CACHED_BATCHES)(queue.inspector.batch)
-    for task_id in ids:
+    for each in named:
+        if not isinstance(each, str):
+            found.append(each)
+            continue
         try:
-            task = task_in(load(keys.batch_id_of_task(task_id)), task_id)
-            tasks.append(queue.inspector.with_payloads(task))
+            task = task_in(load(keys.batch_id_of_task(keys.check_task_id(each))), each)
+            found.append(queue.inspector.with_payloads(task))
         except TaskNotFound as error:
             errors.append(error)
-    return tasks, show.report_errors(errors, has_no_success=not tasks)
+    return found, show.report_errors(errors, has_no_success=not found)
 
 
 def _with_current_lease_expiry(queue: Queue, task: Task) -> Task:
@@ -171,7 +217,13 @@ def history(session: Session, *, task_id: TaskId) -> None:
     Example: buquet history 8f3a
     """
     with session.queue() as queue:
-        task = queue.get(queue.inspector.resolve_id(expand_batch_prefix_to_task_id(task_id)))
+        named, errors = resolve(queue, [task_id], may_guess=True)
+        if errors:
+            raise errors[0]
+        ids = task_ids_of(named)
+        if len(ids) != 1:
+            raise InvalidOptions(f"{task_id!r} stands for {len(ids)} tasks. Pass the id of one.")
+        task = queue.get(ids[0])
         if session.as_json:
             show.say_json(task.to_dict()["history"])
         else:
@@ -194,11 +246,18 @@ def wait(
     """
     documents = []
     with session.queue() as queue:
-        ids, errors = resolve_ids(queue, task_ids)
-        code = show.report_errors(errors, has_no_success=not ids)
+        named, errors = resolve(queue, task_ids)
+        code = show.report_errors(errors, has_no_success=not named)
         clock = queue.store.clock
         end = math.inf if timeout is None else clock.monotonic() + timeout.total_seconds()
-        for task in _wait_for_each(queue, ids, lambda: max(end - clock.monotonic(), 0)):
+
+        def left() -> float:
+            return max(end - clock.monotonic(), 0)
+
+        named = [_follow(queue, each, left) for each in named]
+        if not all(isinstance(each, str) or each.status is TaskStatus.COMPLETED for each in named):
+            code = code or FAILED
+        for task in _wait_for_each(queue, task_ids_of(named), left):
             if code == DONE and task.status is not TaskStatus.COMPLETED:
                 code = FAILED
             documents.append(lists.as_json(task, ("id", "status", "output", "last_error")))
@@ -209,6 +268,23 @@ def wait(
     if late := sum(not TaskStatus(each["status"]).is_final for each in documents):
         show.note(f"Timed out: {texts.count(late, 'task has', 'tasks have')} not finished.")
     raise typer.Exit(code)
+
+
+def _follow(queue: Queue, named: Named, left: Callable[[], float]) -> Named:
+    """Wait until an id from Celery leads to finished tasks. A task that ends may send the next."""
+    while not isinstance(named, str) and left():
+        calls = named.parts if isinstance(named, Group) else [named]
+        awaited = [call for call in calls if call.status and not call.status.is_final]
+        if not awaited:
+            break
+        for _task in _wait_for_each(queue, task_ids_of(awaited), left):
+            pass
+        named = (
+            queue.inspector.celery(MAX_REQUESTS_FOR_CELERY_ID)
+            .find([named.id])
+            .get(named.id, named.id)
+        )
+    return named
 
 
 def _wait_for_each(queue: Queue, ids: Sequence[str], left: Callable[[], float]) -> Iterator[Task]:

@@ -16,7 +16,7 @@ from rich.text import Text
 
 from buquet.cli.output import show
 from buquet.client.query.tree import Node
-from buquet.core import timing
+from buquet.core import celery_calls, celery_canvas, celery_states, timing
 from buquet.core.calls import shown_input
 from buquet.core.model import Revision, Task, TaskStatus
 from buquet.core.records import Progress
@@ -48,52 +48,78 @@ MAX_PAYLOAD_CHARACTERS = 400
 
 
 def show_task(
-    task: Task, now: datetime, progress: Progress | None = None, awaited: str = ""
+    task: Task,
+    now: datetime,
+    progress: Progress | None = None,
+    awaited: str = "",
+    state: str | None = None,
 ) -> None:
-    """Show a task, one line for each field. `awaited` is the task or limit that it waits for."""
-    for name, value in _short_fields(task, now, progress, awaited).items():
+    """Show a task, one line for each field.
+
+    `awaited` is the task or limit that it waits for, and `state` the state of a Celery app's call.
+    """
+    for name, value in _short_fields(task, now, progress, awaited, state).items():
         if value:
-            _show_field(name, value)
+            show_field(name, value)
     if task.last_error is not None:
-        _show_field("last_error", task.last_error)
+        show_field("last_error", task.last_error)
         lines = (task.last_traceback or "").splitlines()
-        if len(lines) > 1:  # a single line only repeats the error
+        if len(lines) > 1 and not celery_calls.is_join(
+            task
+        ):  # a single line only repeats the error
             for line in lines:
                 show.say(f"  {clean(line)}")
+    if celery_calls.id_of(task):
+        _show_call(task)
+        return
     input_text = _payload_text(shown_input(task.input))
-    _show_field("input", "forgotten" if task.is_input_forgotten else input_text)
+    show_field("input", "forgotten" if task.is_input_forgotten else input_text)
     if task.status is TaskStatus.COMPLETED or task.output is not None:
-        _show_field("output", _payload_text(task.output))
+        show_field("output", _payload_text(task.output))
+
+
+def _show_call(task: Task) -> None:
+    call = "forgotten" if task.is_input_forgotten else celery_canvas.call_text(task)
+    show_field("call", _shortened(call))
+    if (result := celery_states.outcome_text(task)) is not None:
+        show_field("result", _shortened(result))
 
 
 def _short_fields(
-    task: Task, now: datetime, progress: Progress | None, awaited: str
+    task: Task, now: datetime, progress: Progress | None, awaited: str, state: str | None
 ) -> dict[str, Any]:
     """Return the fields that precede a task's error and payloads. Empty ones are not shown."""
     times = {name: getattr(task, name) for name in _TIME_FIELDS}
     if task.available_at == task.created_at:
         del times["available_at"]
     ran = timing.ran(task, now)
+    celery_id = celery_calls.id_of(task)
+    headers = celery_calls.app_headers(task)
     return {
         "id": task.id,
+        "celery_id": celery_canvas.chord_id_of(task) if celery_calls.is_join(task) else celery_id,
         "status": show.status(task.status),
+        "continued": "in a later task with its celery_id"
+        if celery_states.is_continued(task)
+        else None,
+        "state": state,
         "waits_for": awaited,
-        "progress": _progress_text(progress, now) if progress else None,
+        "progress": _progress_text(progress, now) if progress and not celery_id else None,
         "type": task.declared_type,
         "name": task.name if task.name != task.declared_type else None,
         "queue_name": task.queue_name,
         "order_key": task.order_key,
         **{name: when(moment, now) for name, moment in times.items() if moment},
         "ran": None if ran is None else format_duration(ran),
-        "attempt": f"{task.attempt} of {task.max_retries + 1}",
+        "attempt": celery_states.attempt_text(task),
         "priority": task.priority,
-        "timeout_seconds": task.timeout_seconds,
+        "timeout_seconds": celery_calls.time_limit(task),
         "reschedule_count": task.reschedule_count,
-        "headers": payload(dict(task.headers)) if task.headers else None,
+        "headers": payload(headers) if headers else None,
         "worker": task.worker_id,
         "cancel_requested": "yes" if task.cancel_requested else None,
         "cancelled_by": task.cancelled_by,
-        "cancel_reason": task.cancel_reason,
+        "cancel_reason": celery_states.cancel_reason(task),
         "expiry_reason": task.expiry_reason,
     }
 
@@ -104,8 +130,11 @@ def _progress_text(progress: Progress, now: datetime) -> str:
 
 
 def _payload_text(value: Any) -> str:
-    """Return a payload as JSON. On a terminal, cut a long one, so that the rest stays in view."""
-    text = payload(value)
+    return _shortened(payload(value))
+
+
+def _shortened(text: str) -> str:
+    """On a terminal, cut a long payload, so that the rest stays in view."""
     if len(text) <= MAX_PAYLOAD_CHARACTERS or not show.terminal():
         return text
     start = text[:MAX_PAYLOAD_CHARACTERS]
@@ -115,6 +144,8 @@ def _payload_text(value: Any) -> str:
 def show_result(task: Task) -> None:
     """Show the result of a task on one line: its output, or its last error."""
     result = payload(task.output) if task.status is TaskStatus.COMPLETED else task.last_error
+    if celery_calls.id_of(task) and task.status is TaskStatus.COMPLETED:
+        result = celery_states.outcome_text(task)
     if show.terminal():
         result = f"  {clean(result or '-')}"
         show.say(Text.assemble(f"{clean(task.id)}  ", status_cell(task.status), result))
@@ -122,7 +153,8 @@ def show_result(task: Task) -> None:
         show.print_fields(clean(task.id), task.status, clean(result or "-"))
 
 
-def _show_field(name: str, value: Any) -> None:
+def show_field(name: str, value: Any) -> None:
+    """Show a line with a name and a value."""
     shown = value if isinstance(value, Text) else Text(clean(value))
     show.say(Text.assemble((f"{name}: ", "bold"), shown))
 

@@ -7,8 +7,8 @@ from typing import Any
 
 from attrs import define, field
 
-from buquet.core import codec, payload, texts
-from buquet.core.calls import is_django_call
+from buquet.core import celery_calls, codec, payload, texts
+from buquet.core.calls import is_django_call, shown_input
 from buquet.core.model import Task
 from buquet.errors import InvalidOptions, InvalidPayload
 from buquet.handlers.handler import Handler
@@ -30,6 +30,7 @@ class ArgumentFilter:
     """The wanted values as JSON, by name."""
     _handler_of: HandlerLookup
     _unknown_functions: set[str] = field(factory=set, init=False)
+    _calls_without_names: set[str] = field(factory=set, init=False)
 
     @classmethod
     def of(cls, given: Mapping[Any, Any], handler_of: HandlerLookup) -> ArgumentFilter:
@@ -50,8 +51,10 @@ class ArgumentFilter:
         )
 
     def _arguments_of(self, task: Task) -> Any:
+        if celery_calls.id_of(task):
+            return self._arguments_of_celery_call(task)
         if not is_django_call(task.task_type, task.input):
-            return task.input
+            return shown_input(task.input)
         args, kwargs = task.input["args"], task.input["kwargs"]
         if not (isinstance(args, list) and isinstance(kwargs, dict)):
             return None
@@ -63,15 +66,28 @@ class ArgumentFilter:
             self._unknown_functions.add(task.name)
         return kwargs
 
+    def _arguments_of_celery_call(self, task: Task) -> Any:
+        arguments = celery_calls.arguments_of(task)
+        named = arguments.by_name
+        others = [value for name, value in self.values.items() if name not in named]
+        if arguments.names is None and others and all(each in arguments.args for each in others):
+            self._calls_without_names.add(task.name)
+        return named
+
     @property
     def notice(self) -> str:
         """A warning that tasks were left out because their function is unknown; or else empty."""
-        names = texts.some(sorted(self._unknown_functions))
+        names = texts.some(sorted(self._unknown_functions | self._calls_without_names))
         if not names:
             return ""
+        advice = (
+            "Run this where the functions are known, as with manage.py buquet."
+            if self._unknown_functions
+            else "Their sender didn't know the function, so search the input for the value instead."
+        )
         return (
             f"Can't tell the names of the positional arguments of {names}, so those tasks are "
-            "left out. Run this where the functions are known, as with manage.py buquet."
+            f"left out. {advice}"
         )
 
 

@@ -8,6 +8,9 @@ from collections.abc import Iterator
 from itertools import islice
 
 from buquet.client.query.selection import Selection
+from buquet.core.celery_calls import ID_HEADER
+
+_MAX_ALTERNATIVES = 20
 
 
 def required_words(wanted: Selection) -> Iterator[list[str]]:
@@ -16,6 +19,11 @@ def required_words(wanted: Selection) -> Iterator[list[str]]:
         yield ["cursor"]
     if wanted.retrying:
         yield ["retry_count"]
+    if wanted.celery_ids:
+        yield [ID_HEADER]
+        words = [word for each in wanted.celery_ids for word in _search_words(each)[:1]]
+        if len(words) == len(wanted.celery_ids) <= _MAX_ALTERNATIVES:
+            yield [*words, "apart"]
     for text in ((wanted.task_type or "").partition("[")[0], wanted.worker, wanted.error):
         yield from ([word] for word in _search_words(text or ""))
     for word in _search_words(_text_in_input(wanted)):

@@ -13,13 +13,10 @@ from celery.app.task import Context
 from celery.exceptions import ChordError, TaskRevokedError, TimeLimitExceeded, WorkerLostError
 
 from buquet.concurrency.fork import holding_off_forks
+from buquet.core.celery_states import HAS_DIED, has_reported, revocation_of
 from buquet.core.error_text import type_and_message
 from buquet.core.model import Task, TaskStatus
 from buquet.errors import RetryableError
-
-CHORD_JOIN = "celery.chord_unlock"
-
-HAS_DIED = "Its process has died"
 
 _ERRORS_OF_BUQUET = ("worker lost:", "timeout:", "RetryableError:", f"WorkerLostError: {HAS_DIED}")
 """How a task's error begins if buquet has ended the task without Celery's knowledge."""
@@ -52,26 +49,16 @@ def retry_count(task: Task) -> int:
 def has_celery_handled_failure(task: Task) -> bool:
     """Return whether Celery saw the last attempt's exception, and so has run its failure hooks."""
     if not task.is_input_forgotten:
-        return has_celery_reported(task, states.FAILURE)
+        return has_reported(task, states.FAILURE)
     # The task's progress is forgotten too, so only its error can tell.
     return not str(task.last_error).startswith(_ERRORS_OF_BUQUET)
-
-
-def has_celery_reported(task: Task, state: str) -> bool:
-    """Return whether the last attempt's final report of progress has this state as its text."""
-    report = task.last_progress
-    if report is None or task.started_at is None:
-        return False
-    return report.text == state and report.at >= task.started_at
 
 
 def unhandled_error(task: Task) -> Exception | None:
     """Return Celery's exception for a task that has ended without Celery's knowledge."""
     error: Exception | None = None
-    if task.outcome is TaskStatus.EXPIRED:
-        error = TaskRevokedError("expired")
-    elif task.outcome is TaskStatus.CANCELLED:
-        error = TaskRevokedError("revoked")
+    if reason := revocation_of(task):
+        error = TaskRevokedError(reason)
     elif task.outcome is TaskStatus.FAILED and not has_celery_handled_failure(task):
         has_timed_out = task.error_type == "TimeoutError"
         error = (TimeLimitExceeded if has_timed_out else WorkerLostError)(task.error_message)

@@ -1,10 +1,13 @@
-"""Decides what the command line and the dashboard show of a call that has `argsrepr`."""
+"""Decides what the command line and the dashboard show of a call that is secret, or isn't JSON."""
 
 from __future__ import annotations
 
 from typing import Any
 
 from celery.utils.saferepr import saferepr
+
+from buquet.core.calls import CELERY_PREFIX, has_repr_option
+from buquet.core.celery_calls import CHORD_JOIN
 
 _REPR_OPTIONS = frozenset({"argsrepr", "kwargsrepr"})
 
@@ -24,20 +27,63 @@ def reprs_if_hidden(app: Any, headers: dict[str, Any], body: Any) -> dict[str, A
     The secret may also be in a later step of its chain, in a callback, or in a chord's body.
     """
     args, kwargs, canvas = body
-    if headers["task"].startswith("celery.") and _has_repr_option([args, kwargs]):
+    if headers["task"].startswith(CELERY_PREFIX) and has_repr_option([args, kwargs]):
         # Celery's own tasks take signatures as arguments, and the default would show those.
         return {"argsrepr": "(...)", "kwargsrepr": "{...}"}
     reprs = {name: headers.get(name) for name in _REPR_OPTIONS}
-    is_hidden = _has_repr_option(canvas) or reprs != default_reprs(app, args, kwargs)
+    is_hidden = has_repr_option(canvas) or reprs != default_reprs(app, args, kwargs)
     return reprs if is_hidden else {}
-
-
-def _has_repr_option(value: Any) -> bool:
-    if isinstance(value, dict):
-        return not _REPR_OPTIONS.isdisjoint(value) or any(map(_has_repr_option, value.values()))
-    return isinstance(value, list | tuple) and any(map(_has_repr_option, value))
 
 
 def as_arguments(reprs: dict[str, Any]) -> dict[str, str]:
     """Return the text that is shown in place of a call's `args` and `kwargs`."""
     return {"args": str(reprs["argsrepr"]), "kwargs": str(reprs["kwargsrepr"])}
+
+
+def outline(app: Any, name: str, args: Any, kwargs: Any, request: dict[str, Any]) -> dict[str, Any]:
+    """Return a JSON form of a call, for readers that must never unpickle.
+
+    It has the ids of the later steps, and all arguments as text.
+    """
+    own = as_arguments(default_reprs(app, args, kwargs))
+    fields = _outline_of_options(app, request, ("group", "group_index"))
+    if name != CHORD_JOIN:
+        return own | {"request": fields}
+    group_id, body = args
+    outlined = [group_id, _outline_of(app, body)]
+    return {"args": outlined, "kwargs": {"result": kwargs["result"]}, "request": fields}
+
+
+def _outline_of(app: Any, given: Any) -> Any:
+    """Return the outline of a signature, or of several."""
+    if not isinstance(given, dict):
+        return [_outline_of(app, each) for each in given or ()]
+    options = given.get("options") or {}
+    names = ("task_id", "group_id", "group_index", *_REPR_OPTIONS)
+    outlined = {
+        "task": given.get("task"),
+        "subtask_type": given.get("subtask_type"),
+        "options": _outline_of_options(app, options, names),
+    }
+    kwargs = given.get("kwargs") or {}
+    if given.get("subtask_type") in ("chain", "group", "chord"):
+        members = {
+            name: _outline_of(app, kwargs[name])
+            for name in ("tasks", "header", "body")
+            if name in kwargs
+        }
+        return outlined | {"kwargs": members}
+    return outlined | as_arguments(default_reprs(app, tuple(given.get("args") or ()), kwargs))
+
+
+def _outline_of_options(
+    app: Any, options: dict[str, Any], plain_names: tuple[str, ...]
+) -> dict[str, Any]:
+    plain = {
+        name: options[name] for name in plain_names if isinstance(options.get(name), str | int)
+    }
+    return plain | {
+        name: _outline_of(app, options[name])
+        for name in ("chain", "chord", "callbacks", "errbacks", "link", "link_error")
+        if options.get(name)
+    }

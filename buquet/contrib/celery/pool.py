@@ -30,7 +30,7 @@ from buquet.concurrency.user_code import flush_output
 from buquet.contrib.celery import chords
 from buquet.contrib.celery.attempt import Attempt, running, waiting_out_outages
 from buquet.contrib.celery.delivery import Delivery, in_flight
-from buquet.contrib.celery.failures import CHORD_JOIN
+from buquet.core.celery_calls import CHORD_JOIN
 from buquet.core.model import Task
 from buquet.core.records import Progress
 from buquet.errors import InvalidPayload

@@ -5,8 +5,9 @@ from __future__ import annotations
 import socket
 from typing import Any
 
-from buquet.contrib.celery import failures, hiding, records
+from buquet.contrib.celery import failures, hiding
 from buquet.contrib.celery.encoding import decode_call
+from buquet.core.celery_calls import ID_HEADER, as_call
 from buquet.core.model import Task
 
 HOSTNAME = f"celery@{socket.gethostname()}"
@@ -18,16 +19,17 @@ def request_of(function: Any, task: Task) -> dict[str, Any]:
     Raises:
         ContentDisallowed: if `accept_content` doesn't have the call's serializer.
     """
-    call = decode_call(function.app, task.input)
+    stored_call = as_call(task.input)
+    call = decode_call(function.app, stored_call)
     args = call.get("args", [])
     kwargs = call.get("kwargs", {})
     stored = call.get("request", {})
-    celery_id = str(stored.get("id") or task.headers.get(records.ID_HEADER, task.id))
+    celery_id = str(stored.get("id") or task.headers.get(ID_HEADER, task.id))
     properties = {"correlation_id": celery_id, **stored.get("properties", {})}
     retry_count = failures.retry_count(task)
     delivery = {
         "exchange": "",
-        "routing_key": (task.input or {}).get("queue"),
+        "routing_key": stored_call.get("queue"),
         "priority": properties.get("priority"),
         "redelivered": bool(failures.kill_count(task) or task.reschedule_count),
     }

@@ -16,12 +16,12 @@ from buquet.client.prune import ALL_ENDED, Pruner
 from buquet.client.query.selection import Selection
 from buquet.concurrency.threads import new_thread
 from buquet.contrib.celery import records
-from buquet.contrib.celery.encoding import decode_call, valid_name
-from buquet.contrib.celery.failures import CHORD_JOIN
-from buquet.core import keys
+from buquet.contrib.celery.encoding import valid_name
+from buquet.core import celery_canvas, keys
+from buquet.core.celery_calls import CHORD_HEADER, CHORD_JOIN, NOTE_TYPE, PRUNING_HEADER
 from buquet.core.index import MIN_PRUNE_AGE
 from buquet.core.model import Task, TaskStatus
-from buquet.errors import BuquetError, StoreAccessDenied, StoreUnsuitable
+from buquet.errors import BuquetError, DamagedObject, StoreAccessDenied, StoreUnsuitable
 from buquet.store.patience import without_retries
 
 logger = logging.getLogger(__name__)
@@ -52,17 +52,19 @@ class _ExpiredCalls:
 
     def matches(self, task: Task) -> bool:
         """Return whether a finished task may be pruned."""
-        if task.name == records.NOTE_TYPE:
+        if task.name == NOTE_TYPE:
             return self._matches_note(task)
-        if records.PRUNING_HEADER not in task.headers or task.name not in self._task_types:
+        if PRUNING_HEADER not in task.headers or task.name not in self._task_types:
             return False
         if self._age(task) > KEPT_LONGER:
             return True
         has_failed = task.outcome in (TaskStatus.FAILED, TaskStatus.EXPIRED)
-        return not (has_failed or self._is_open_chord(task.headers.get(records.CHORD_HEADER)))
+        return not (has_failed or self._is_open_chord(task.headers.get(CHORD_HEADER)))
 
     def _matches_note(self, note: Task) -> bool:
-        if note.input.get("app") != str(self._app.main):
+        # A process without the app knows only the name of the task that it has revoked.
+        is_revoked_step = "app" not in note.input and note.input.get("task") in self._app.tasks
+        if note.input.get("app") != str(self._app.main) and not is_revoked_step:
             return False
         celery_id = note.input["id"]
         # The note may hold the state of a task that stays, or be the only link to that task.
@@ -85,8 +87,8 @@ class _ExpiredCalls:
     def _list_open_chords(self) -> set[str]:
         group_ids = set()
         for join in self._app.queue.list(["pending", "running"], task_type=CHORD_JOIN):
-            with suppress(Exception):  # another app's join may have another serializer
-                group_ids.add(str(decode_call(self._app, join.input)["args"][0]))
+            with suppress(DamagedObject):  # it has just been pruned
+                group_ids.add(celery_canvas.header_id_of(join))
         return group_ids
 
 

@@ -13,8 +13,6 @@ from buquet.contrib.celery.execution import CRASH_RETRIES
 from buquet.core.retry import RetryPolicy
 from buquet.errors import ConfigurationError
 
-NO_TIME_LIMIT_SECONDS = 365 * 86400
-
 MAX_RETRIES_IN_ONE_TASK = 1000
 """Further retries are stored as new tasks."""
 

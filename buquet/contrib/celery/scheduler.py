@@ -145,7 +145,7 @@ class Scheduler(celery.beat.Scheduler):  # type: ignore[misc]  # Celery has no t
         now = _as_stored(entry.default_now())
         last_run_at = beat.last_run_at or _as_stored(entry.last_run_at)
         for batch_id in beat.handed_over:
-            run = by_name.task_or_none(self.app.queue, batch_id)
+            run = by_name.task_or_none(self.app.queue.ledger, batch_id)
             if run and run.scheduled_for and (run.attempt or run.status != TaskStatus.CANCELLED):
                 last_run_at = max(last_run_at, run.scheduled_for)
         if last_run_at > now + _MAX_CLOCK_ERROR:

@@ -9,7 +9,8 @@ from typing import Any, NoReturn
 from kombu.transport import virtual
 
 from buquet.clock import SystemClock
-from buquet.contrib.celery import records, routing
+from buquet.contrib.celery import routing
+from buquet.core.celery_calls import ID_HEADER
 from buquet.errors import ConfigurationError
 
 _IDLE_SECONDS = 0.25
@@ -70,7 +71,7 @@ class _Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
         served_types = {task_type for worker in live_workers for task_type in worker.task_types}
         stored_name = routing.stored_name(name)
         for task in queue.list("pending"):
-            is_call = records.ID_HEADER in task.headers and not task.is_waiting
+            is_call = ID_HEADER in task.headers and not task.is_waiting
             is_held = task.available_at > now and task.task_type in served_types
             if is_call and task.queue_name == stored_name and not is_held:
                 yield task.id

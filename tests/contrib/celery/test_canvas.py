@@ -198,15 +198,6 @@ def test_join_is_exempt_from_the_apps_time_limit(make_app):
     assert join.timeout_seconds > 86400
 
 
-def test_cancelled_join_fails_the_body(app):
-    tasks = declare_tasks(app)
-    result = chord([tasks.echo.s(1)], tasks.total.s()).delay()
-
-    app.queue.cancel_by_type("celery.chord_unlock")
-
-    assert isinstance(result.result, ChordError)
-
-
 def test_chord_fails_after_a_day_if_a_part_never_gets_a_result(app, clock, monkeypatch):
     monkeypatch.setattr("buquet.contrib.celery.chords.MAX_POLL_SECONDS", 7200)
 

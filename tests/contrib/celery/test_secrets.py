@@ -6,7 +6,9 @@ from datetime import timedelta
 import pytest
 from celery import chord, group
 
-from buquet.contrib.celery import records, retention
+from buquet.contrib.celery import retention
+from buquet.core.celery_calls import ID_HEADER, NOTE_TYPE
+from buquet.core.celery_canvas import later_steps
 from tests.contrib.celery.apps import declare, declare_tasks, run_all
 from tests.dashboard.browser import open_page
 
@@ -33,7 +35,7 @@ def test_finished_calls_are_pruned_and_failures_stay_for_two_weeks(app_with_each
     tasks.total.apply_async(([],), countdown=timedelta(days=30).total_seconds())
 
     prune_after(app, clock, days=2)
-    calls = [each for each in stored(app) if each[0] != records.NOTE_TYPE]
+    calls = [each for each in stored(app) if each[0] != NOTE_TYPE]
     assert calls == [("add", "expired"), ("fail", "failed"), ("total", "pending")]
     assert isinstance(failed.result, ValueError)
     prune_after(app, clock, days=13)
@@ -60,7 +62,7 @@ def test_native_tasks_old_calls_and_other_apps_are_left_alone(make_app, clock):
     other.main = "other"
     declare(other, "foreign")(lambda: None).delay()
     other.GroupResult("group", []).save()
-    headers = {records.ID_HEADER: "stored by 0.13"}
+    headers = {ID_HEADER: "stored by 0.13"}
     app.queue.submit("echo", {"args": []}, headers=headers)
     app.queue.cancel(app.queue.submit("native").id)
     app.worker.drain()
@@ -120,6 +122,9 @@ def send_secrets(app):
     (tasks.fail.s() | hidden()).delay()
     tasks.echo.apply_async(link=hidden())
     chord([tasks.echo.s(1)], hidden()).delay()
+    chord([tasks.fail.s()], hidden()).delay()
+    (tasks.fail.s() | group(hidden(), tasks.echo.s() | hidden())).delay()
+    (tasks.fail.s() | tasks.echo.s().on_error(hidden())).delay()
     run_all(app)
     return received
 
@@ -134,12 +139,41 @@ def test_argsrepr_replaces_the_arguments_in_json_and_filters(make_app):
     assert "hunter2" not in shown.lower()
     assert "'***'" in shown
     assert list(app.queue.list(input="hunter")) == []
+    for guess in ({"password": "hunter2"}, {"kwargs": {"password": "hunter2"}}):
+        assert list(app.queue.list(input=guess)) == []
 
 
-def test_argsrepr_replaces_the_arguments_in_commands_and_the_dashboard(make_app, sqlite_queue, cli):
-    app = make_app(sqlite_queue)
+def test_arguments_that_argsrepr_shows_can_be_searched(app):
+    login = declare(app, "login")(lambda user, password: None)
+    login.apply_async(("ann", "hunter2"), argsrepr="('ann', '***')")
+
+    assert len(list(app.queue.list(input={"user": "ann"}))) == 1
+    assert list(app.queue.list(input={"password": "hunter2"})) == []
+
+
+def test_argsrepr_hides_the_arguments_that_0_13_has_stored(app):
+    step = {"task": "login", "args": ["hunter2"], "options": {"argsrepr": "***"}}
+    calls = [(["hunter2"], {"argsrepr": "***"}), ([1], {"chain": [step]}), (["group", step], {})]
+    for args, request in calls:
+        call = {"args": args, "kwargs": {}, "request": request, "queue": "celery"}
+        app.queue.submit("login", call, headers={ID_HEADER: "old"})
+
+    shown = [json.dumps(task.to_dict()) for task in app.queue.list()]
+    shown += [open_page(app.queue, f"/tasks/{task.id}").html for task in app.queue.list()]
+
+    assert ["hunter2" in text for text in shown] == [False] * 6
+
+
+@pytest.mark.parametrize("serializer", ["json", "pickle"])
+def test_argsrepr_replaces_the_arguments_in_commands_and_the_dashboard(
+    make_app, sqlite_queue, cli, serializer
+):
+    app = make_app(sqlite_queue, task_serializer=serializer, accept_content=[serializer])
     send_secrets(app)
-    task_ids = [task.id for task in app.queue.list()]
+    tasks = list(app.queue.list())
+    steps = [step for task in tasks for step in later_steps(task) if step.id]
+    group_ids = {group_id for step in steps for group_id in step.place_by_group}
+    task_ids = [*(task.id for task in tasks), *{step.id for step in steps}, *group_ids]
 
     commands = [("status", *task_ids), ("list", "--all", "--fields=id,input,output")]
     shown = [cli(*command, *flag).stdout for command in commands for flag in ([], ["--json"])]

@@ -152,6 +152,7 @@ def test_terminate_stops_a_blocked_call(served):
     await_true(lambda: is_gone(pid))
     assert served.await_result(call) == ("REVOKED", "TaskRevokedError")
     assert outcome_of(served, "add.s(1, 2) | add.s(3)") == ("SUCCESS", 6)
+    assert served.evaluate(f"str(app.AsyncResult({call!r}).result)") == "terminated"
     assert [event["terminated"] for event in served.events("revoked", id=call)] == [True]
 
 

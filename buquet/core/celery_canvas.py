@@ -1,0 +1,208 @@
+"""Reads the chains, groups and chords that a stored Celery call carries, without Celery.
+
+A call holds the *signatures* of all the steps that follow it. Only when it finishes is the next
+step sent, and becomes a task.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from attrs import field, frozen
+
+from buquet.core import celery_calls
+from buquet.core.calls import CELERY_PREFIX
+from buquet.core.celery_calls import Arguments, as_dict, as_list, call_of, id_of, is_join
+from buquet.core.model import Task
+
+_REPR_OPTIONS = ("argsrepr", "kwargsrepr")
+_MAX_NESTING = 50
+
+
+@frozen
+class Step:
+    """A call that a task will send later, directly or through other steps."""
+
+    id: str
+    """Its id in Celery. It is empty if the step only gets one when it is sent."""
+    name: str
+    _signature: Mapping[str, Any] = field(repr=False)
+    _reprs: Mapping[str, Any]
+    place_by_group: Mapping[str, int]
+    """Its position in each group that has the step's result."""
+    is_callback: bool
+    """Whether it is a `link` or a `link_error`, whose state Celery leaves alone after a failure."""
+
+    def __str__(self) -> str:
+        args = self._reprs.get("argsrepr", self._signature.get("args"))
+        kwargs = self._reprs.get("kwargsrepr", self._signature.get("kwargs"))
+        return f"{self.name}({Arguments.of(args, kwargs)})"
+
+
+class Part(NamedTuple):
+    """The id of a result that a group waits for."""
+
+    id: str
+    earlier_ids: tuple[str, ...] = ()
+    """If the part is a chain, the ids of its earlier steps, the last one first."""
+
+
+def join_id(group_id: str, body: Any) -> str:
+    """Return a join's id, which shows whether a sender that runs again has stored it before.
+
+    Celery gives the join and a nested chord's header new ids each time, but not the body.
+    """
+    while as_dict(body).get("subtask_type") in ("chain", "chord"):
+        parts = as_dict(body.get("kwargs"))
+        if body["subtask_type"] == "chord":
+            body = parts.get("body")
+        else:
+            body = (as_list(parts.get("tasks")) or [None])[-1]
+    return join_id_for(as_dict(as_dict(body).get("options")).get("task_id") or group_id)
+
+
+def join_id_for(celery_id: str) -> str:
+    """Return the id of the join of the chord whose result has this id."""
+    return f"join {celery_id}"
+
+
+def chord_id_of(join: Task) -> str:
+    """Return the id that a join's chord has for the app."""
+    return (id_of(join) or "").removeprefix(join_id_for(""))
+
+
+def header_id_of(join: Task) -> str:
+    """Return the id of the group that a join waits for."""
+    return str(_join_arguments(join)[0])
+
+
+def _join_arguments(join: Task) -> Sequence[Any]:
+    return [*as_list(call_of(join).get("args")), "", ""][:2]
+
+
+def _request_of(task: Task) -> dict[str, Any]:
+    return as_dict(call_of(task).get("request"))
+
+
+def join_id_of_part(task: Task) -> str | None:
+    """Return the id of the join that waits for a call, if the call is a part of a chord."""
+    request = _request_of(task)
+    return join_id(str(request.get("group")), request["chord"]) if request.get("chord") else None
+
+
+def group_of(task: Task) -> tuple[str, int] | None:
+    """Return the id of the group that a call is a part of, and the call's position in it."""
+    request = _request_of(task)
+    headers = task.headers
+    if group_id := headers.get(celery_calls.GROUP_HEADER) or headers.get(celery_calls.CHORD_HEADER):
+        index = request.get("group_index")
+        return group_id, index if isinstance(index, int) else 0
+    return next(iter(_place(request.get("group"), request).items()), None)
+
+
+def _place(group_id: Any, fields: Mapping[str, Any]) -> dict[str, int]:
+    """Return a group's id with a position. A chord's body has the id too, but no position."""
+    index = fields.get("group_index")
+    return {str(group_id): index} if group_id and isinstance(index, int) else {}
+
+
+def later_steps(task: Task) -> list[Step]:
+    """Return the steps that follow a call, in order. For a chord's join, that includes the body."""
+    request = _request_of(task)
+    walk = _Walk({}, {}, is_callback=False, depth=0)
+    body = walk.steps(_join_arguments(task)[1]) if is_join(task) else ()
+    return [*body, *walk.following(request, "callbacks", "errbacks")]
+
+
+class _Walk(NamedTuple):
+    """What a signature inherits from those around it."""
+
+    reprs: Mapping[str, str]
+    place_by_group: Mapping[str, int]
+    is_callback: bool
+    depth: int
+
+    def following(self, fields: Mapping[str, Any], *callback_names: str) -> Iterator[Step]:
+        """Yield the steps that a request, or the options of a signature, name."""
+        for signature in reversed(as_list(fields.get("chain"))):
+            yield from self.steps(signature)
+        for name in callback_names:
+            given = fields.get(name)
+            for signature in as_list(given) or [given]:
+                yield from self._replace(is_callback=True).steps(signature)
+
+    def steps(self, signature: Any) -> Iterator[Step]:
+        """Yield the calls of a signature, and those that follow it."""
+        if not isinstance(signature, dict) or self.depth > _MAX_NESTING:
+            return
+        options = as_dict(signature.get("options"))
+        own = {name: str(options[name]) for name in _REPR_OPTIONS if options.get(name) is not None}
+        inner = self._replace(
+            reprs={**self.reprs, **own},
+            place_by_group={**self.place_by_group, **_place(options.get("group_id"), options)},
+            depth=self.depth + 1,
+        )
+        yield from inner._own_steps(signature, str(options.get("task_id") or ""))  # noqa: SLF001
+        after = self._replace(place_by_group={}, depth=self.depth + 1)
+        yield from after.following(options, "link", "link_error")
+
+    def _own_steps(self, signature: dict[str, Any], celery_id: str) -> Iterator[Step]:
+        members = as_dict(signature.get("kwargs"))
+        tasks = as_list(members.get("tasks"))
+        earlier = self._replace(place_by_group={})
+        match signature.get("subtask_type"):
+            case "chain":
+                for number, task in enumerate(tasks, 1):
+                    yield from (self if number == len(tasks) else earlier).steps(task)
+            case "group":
+                for number, task in enumerate(tasks):
+                    places = {**self.place_by_group, celery_id: number}
+                    yield from self._replace(place_by_group=places).steps(task)
+            case "chord":
+                header = members.get("header")
+                for task in as_list(header) or [header]:
+                    yield from earlier.steps(task)
+                yield from self.steps(members.get("body"))
+            case _:
+                name = str(signature.get("task"))
+                # Celery's own tasks, such as `celery.starmap`, take signatures as arguments.
+                is_opaque = name.startswith(CELERY_PREFIX)
+                reprs = {"argsrepr": "…", "kwargsrepr": "{}"} if is_opaque else self.reprs
+                yield Step(celery_id, name, signature, reprs, self.place_by_group, self.is_callback)
+
+
+def parts_of_join(join: Task) -> list[Part]:
+    """Return the parts that a chord had when it was sent."""
+    return parts_in(as_dict(call_of(join).get("kwargs")).get("result"))
+
+
+def parts_in(results: Any, depth: int = 0) -> list[Part]:
+    """Return the calls in a list of results that Celery's `as_tuple` has serialized."""
+    parts = []
+    for result in as_list(results) if depth < _MAX_NESTING else ():
+        match result:
+            case [[celery_id, parent], None]:
+                parts.append(Part(str(celery_id), tuple(_ids_upwards(parent))))
+            case [_, members]:
+                parts += parts_in(members, depth + 1)
+    return parts
+
+
+def _ids_upwards(result: Any) -> Iterator[str]:
+    while True:
+        match result:
+            case [[celery_id, parent], _]:
+                yield str(celery_id)
+                result = parent
+            case _:
+                return
+
+
+def call_text(task: Task) -> str:
+    """Return a call as `name(arguments)`, or a chord as `chord(3 parts) | body(arguments)`."""
+    if not is_join(task):
+        return f"{task.name}({celery_calls.arguments_of(task)})"
+    count = len(parts_of_join(task))
+    body = next(iter(later_steps(task)), "…")
+    return f"chord({count:,} {'part' if count == 1 else 'parts'}) | {body}"
