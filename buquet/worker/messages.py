@@ -118,6 +118,8 @@ class Candidate(NamedTuple):
     one."""
     needs_free_thread: bool = False
     """Whether the tasks are claimed only for free threads, and never prefetched."""
+    is_read_ahead: bool = False
+    """Whether `loaded` has a task that runs at most once, and so waits unclaimed for a thread."""
     was_dropped: bool = False
     """Whether the entry has been found stale before, and is still listed."""
     waits_for: WaitReason | None = None
@@ -184,6 +186,14 @@ class Reservation(NamedTuple):
     is_old: bool = True
     """Whether the tasks count toward the threads that old tasks keep beside urgent ones."""
     tenant: str = ""
+
+
+class Announcement(NamedTuple):
+    """What a worker does about a notification."""
+
+    needs_poll: bool = False
+    to_pass_on: Sequence[Entry] = ()
+    """The entries for which it has no free thread, but the next worker in turn may."""
 
 
 class ScanKind(Enum):

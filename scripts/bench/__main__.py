@@ -31,7 +31,7 @@ def arguments() -> argparse.Namespace:
         nargs="*",
         help=f"{', '.join(GROUPS)}; else all. Or a part of a group: urgent.deadlines, "
         "s3.throughput, scale.overdue, postgres.polls, postgres.load[.LOAD], "
-        "django.celery.default, django.celery.native, or "
+        "celery.calls, celery.large, celery.slow, or "
         "django.TRIAL[.STORE[.QUEUE]] as in django.speed.postgres and django.kill.sqlite.huey",
     )
     parser.add_argument("--json", action="store_true", help="print JSON and nothing else")

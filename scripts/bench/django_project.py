@@ -44,7 +44,6 @@ class Project:
             "DJANGO_SETTINGS_MODULE": "settings",
             "BENCH_APP": row.queue.app,
             "BENCH_CONCURRENCY": str(row.queue.concurrency),
-            "BENCH_IS_TUNED": str(row.queue.is_tuned),
             "BENCH_STORE_URL": store_url,
             "BUQUET_URL": store_url,
             "TMPDIR": str(where),  # killed workers can't remove their temporary files
@@ -88,11 +87,6 @@ class Project:
             with suppress(psutil.NoSuchProcess):  # RQ's forks exit after their job
                 total += process.memory_full_info().pss
         return total
-
-    def cpu_seconds(self) -> float:
-        """Return the CPU time that the workers' live processes have used."""
-        times = [process.cpu_times() for process in self._processes()]
-        return sum(each.user + each.system for each in times)
 
     @contextmanager
     def occupied(self, phase: str) -> Iterator[None]:

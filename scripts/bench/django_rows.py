@@ -33,8 +33,6 @@ class Queue:
     """How many such workers it takes to run `CONCURRENCY` tasks at a time."""
     concurrency: int = CONCURRENCY
     """How many tasks its workers run at a time."""
-    is_tuned: bool = True
-    """Whether it gets the settings for short tasks and recovery, or keeps its defaults."""
     extras: tuple[str, ...] = ()
     """What to install besides the package and Django."""
     pool: str = ""

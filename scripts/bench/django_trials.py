@@ -24,16 +24,6 @@ class Speed:
     memory_mb: float
 
 
-@frozen(kw_only=True)
-class Burst:
-    """The result of one burst trial."""
-
-    tasks_per_second: float
-    cpu_ms: float
-    """The workers' CPU time per task, which other work on the machine disturbs far less."""
-    memory_mb: float
-
-
 def speed_trial(project: Project, *, quiet_tasks: int, busy_tasks: int) -> Speed:
     """Submit tasks at one per second, and then as fast as one process can."""
     _warm_up(project)
@@ -43,18 +33,6 @@ def speed_trial(project: Project, *, quiet_tasks: int, busy_tasks: int) -> Speed
     return Speed(
         tasks_per_second=_throughput(project, busy_tasks),
         latency_ms=1000 * latency,
-        memory_mb=project.memory_bytes() / 1e6,
-    )
-
-
-def burst_trial(project: Project, *, tasks: int) -> Burst:
-    """Submit tasks as fast as one process can. This is short enough to repeat many times."""
-    _warm_up(project)
-    cpu_before = project.cpu_seconds()
-    tasks_per_second = _throughput(project, tasks)
-    return Burst(
-        tasks_per_second=tasks_per_second,
-        cpu_ms=1000 * (project.cpu_seconds() - cpu_before) / tasks,
         memory_mb=project.memory_bytes() / 1e6,
     )
 

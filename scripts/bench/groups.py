@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 
 from scripts.bench import (
+    celery_calls,
     commit,
     cores,
     django,
-    django_celery,
     fleet,
     isolation,
     mechanisms,
@@ -34,6 +34,7 @@ GROUPS: dict[str, Measure] = {
     "sqlite": sqlite.measure,
     "site": site.measure,
     "django": django.measure,
+    "celery": celery_calls.measure,
     "postgres": postgres.measure,
     "urgent": urgent.measure,
     "s3": s3.measure,
@@ -53,7 +54,7 @@ WORKLOADS: dict[str, Measure] = {
     "postgres.polls": postgres.measure_polls,
     **postgres_load.parts(),
     **django.parts(),
-    **django_celery.parts(),
+    **celery_calls.PARTS,
 }
 """All that can be run by name: the groups, and parts of some."""
 

@@ -10,8 +10,10 @@ from typing import Any
 import pytest
 
 from buquet import Queue, TaskExpired, TaskNotFound, TaskStatus, WaitTimeout
+from buquet.client.waiting import pause_after
 from buquet.core.keys import new_batch_id, task_id
 from buquet.store import MemoryStore
+from buquet.store.abilities import Abilities, HasAbilities
 from buquet.store.sqlite import SqliteStore
 from buquet.testing import FakeClock, FaultyStore
 from tests.support.helpers import World, wait_until
@@ -246,3 +248,19 @@ def test_on_sqlite_an_end_is_seen_within_50_ms(monkeypatch: pytest.MonkeyPatch, 
 @pytest.mark.long
 def test_on_sqlite_many_tasks_are_read_less_often(monkeypatch: pytest.MonkeyPatch) -> None:
     assert len(pauses_of_a_wait(monkeypatch, tasks=200, seconds=4)) < 40
+
+
+@pytest.mark.parametrize(("is_local", "longest_pause"), [(True, 0.025), (False, 0.075)])
+def test_database_is_read_often_at_first_and_postgres_rarely_later(
+    is_local: bool, longest_pause: float
+) -> None:
+    store = HasAbilities()
+    store._abilities = Abilities(is_local=is_local, groups_commits=True)
+    pauses = []
+    while (waited := sum(pauses)) < 1:
+        pauses.append(pause_after(store, waited))
+
+    assert pauses[0] <= 0.002
+    assert max(pauses) <= longest_pause
+    assert len(pauses) < 50
+    assert pause_after(store, 60) == (longest_pause if is_local else 2)

@@ -2,11 +2,13 @@
 
 from collections import Counter
 from itertools import cycle
+from unittest import mock
 
 import pytest
 from attrs import evolve
 
 from buquet.core.keys import READY
+from buquet.worker.messages import Announcement
 from tests.fleet.fleet import CLAIM, POLL_MAX, new_fleet
 from tests.simulation.faults.planting import Fault, returns, with_altered
 from tests.simulation.notifications import garble
@@ -90,6 +92,37 @@ def test_only_the_owner_of_a_share_polls_after_a_notification(fleet):
     assert len(fleet.ran_on) == 4
 
 
+@pytest.mark.parametrize("busy_workers", [1, 3])
+def test_busy_owner_passes_a_notification_on_to_an_idle_worker(fleet, busy_workers):
+    fleet.start(busy_workers + 1, threads=1)
+    fleet.run(65)
+    for _ in range(busy_workers):
+        fleet.submit(600)
+        fleet.run(2)
+
+    task_ids = []
+    for _ in range(20):
+        task_ids.append(fleet.submit(0.1))
+        fleet.run(fleet.vary(3))
+
+    assert max(fleet.waits[each] for each in task_ids) < PROMPT
+
+
+def test_notification_goes_round_a_busy_fleet_only_once(fleet):
+    fleet.start(3, threads=1)
+    fleet.run(65)
+    for _ in range(3):
+        fleet.submit(600)
+        fleet.run(2)
+    channel = fleet.database.channel
+
+    with mock.patch.object(channel, "notify", wraps=channel.notify) as notify:
+        fleet.submit(1)
+        fleet.run(5)
+
+    assert notify.call_count == 3
+
+
 def test_bursts_and_workers_without_doorbell_do_not_listen(fleet):
     for options in ({"burst": True}, {"doorbell": False}, {}):
         fleet.submit(60)
@@ -135,8 +168,8 @@ def test_listening_costs_an_idle_worker_no_requests():
 
 ANNOUNCED = "worker.scheduler.scheduler.Scheduler.entries_announced"
 PLANTED_FAULTS = [
-    Fault("notifications are ignored", ANNOUNCED, returns(False)),
-    Fault("every worker polls", ANNOUNCED, with_altered("_roster.owns", returns(True))),
+    Fault("notifications are ignored", ANNOUNCED, returns(Announcement())),
+    Fault("every worker polls", ANNOUNCED, with_altered("_roster.expiry_rank", returns(0))),
 ]
 
 

@@ -211,3 +211,15 @@ def test_the_median_decides_whether_an_aim_is_met(aim: Aim, is_met: bool) -> Non
 def test_a_figure_without_runs_is_refused() -> None:
     with pytest.raises(ValueError, match="a run at least"):
         Figure(what="submit", unit="x", runs=())
+
+
+@pytest.mark.heavy
+def test_celery_app_is_timed_on_each_store_beside_the_release_and_redis(
+    bench: Bench, capfd: pytest.CaptureFixture[str]
+) -> None:
+    assert bench("celery.slow", "--json", "--runs=1", "--part=0.05") == 0
+
+    figures = json.loads(capfd.readouterr().out)["groups"]["celery.slow"]
+    rates = [figure for figure in figures if figure["unit"] == "calls/s"]
+    assert [figure["what"].partition(":")[0] for figure in rates] == ["SQLite", "PostgreSQL"]
+    assert all(each["value"] > 0 for figure in rates for each in (figure, *figure["beside"]))

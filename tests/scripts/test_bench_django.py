@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-from contextlib import nullcontext
-
 import pytest
 from attrs import astuple
 
-from scripts.bench import django, django_celery
+from scripts.bench import django
 from scripts.bench.django_project import Project, deployed
 from scripts.bench.django_rows import BUQUET, CELERY_API, CONCURRENCY, Row
 from scripts.bench.django_stores import Stores
-from scripts.bench.django_trials import Burst, Kill, burst_trial, kill_and_replace, speed_trial
+from scripts.bench.django_trials import Kill, kill_and_replace, speed_trial
 from scripts.bench.groups import WORKLOADS
 from scripts.bench.settings import Settings
 
@@ -71,24 +69,6 @@ def test_row_without_its_server_is_left_out_with_a_message(monkeypatch, tmp_path
     assert "rq, Redis is left out" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize(
-    ("name", "is_met"), [("django.celery.default", False), ("django.celery.native", True)]
-)
-def test_celery_api_is_compared_with_its_aim(monkeypatch, name, is_met):
-    def fake_trial(row, **_):
-        rate = 600 if row.queue.app == CELERY_API.app else 1000
-        return Burst(tasks_per_second=rate, cpu_ms=1, memory_mb=1)
-
-    monkeypatch.setattr(django, "missing", lambda _: None)
-    monkeypatch.setattr(django, "installed", lambda _: ("python", "1.0"))
-    monkeypatch.setattr(django, "deployed", lambda row, _: nullcontext(row))
-    monkeypatch.setattr(django_celery, "burst_trial", fake_trial)
-
-    figures = [figure for figure in WORKLOADS[name](Settings(runs=2)) if figure.aim]
-
-    assert [(figure.runs, figure.is_met) for figure in figures] == [((0.6, 0.6), is_met)] * 2
-
-
 def test_repeated_task_counts_once_and_half_written_note_is_ignored(project, tmp_path):
     (tmp_path / "busy.finished").write_text("0 1 2 3\n1 1 2 4\n0 1 5 6\n2 1 2")
 
@@ -110,16 +90,6 @@ def test_speed_trial_runs_all_tasks_and_reports_every_metric(queue, store):
         speed = speed_trial(project, quiet_tasks=1, busy_tasks=20)
 
     assert min(astuple(speed)) > 0
-
-
-@pytest.mark.heavy
-def test_burst_trial_runs_celery_calls_on_one_thread():
-    queue = django_celery.with_workers(CELERY_API, processes=1, threads=1)
-
-    with Stores() as stores, deployed(Row("sqlite", queue), stores) as project:
-        burst = burst_trial(project, tasks=50)
-
-    assert min(astuple(burst)) > 0
 
 
 @pytest.mark.heavy

@@ -41,7 +41,9 @@ def _backlogs(seed: int, chance: Random) -> Plan:
     def submit(at: float) -> Act:
         ending = chance.choice([*["ok"] * 8, "retry", "fail", "reschedule"])
         script = ((ending, chance.choice([0.0, 0.0, 0.002])),)
-        return Act(at, "submit", (script,), ttl=chance.choice([*[None] * 9, 8.0]))
+        ttl = chance.choice([*[None] * 9, 8.0])
+        # Without retries, a task is read ahead, and claimed by the write of another's result.
+        return Act(at, "submit", (script,), ttl=ttl, retries=0 if seed % 3 == 1 else 3)
 
     times = [0.0] * 12 + [round(chance.uniform(4, 20), 2)] * 5
     producers = [

@@ -27,6 +27,7 @@ class Transactions(HasAbilities):
             "groups_commits": True,
             "bulk_reads": SimpleNamespace(read=self._read, search=self._search),
             "subscribe": partial(channel.subscribe, process),
+            "announce": self._pass_on,
             "list_until": self._list_until,
             "max_connections": 4,
         }
@@ -42,6 +43,10 @@ class Transactions(HasAbilities):
 
     def commit_many(self, changes):
         return self._groups.commit_many(changes)
+
+    def _pass_on(self, lines):
+        if allowed := self._announcer.allowed([*lines]):
+            self._channel.notify(allowed)
 
     def _read(self, keys):
         found = self.get_many(keys)

@@ -31,10 +31,13 @@ from buquet.contrib.celery import chords
 from buquet.contrib.celery.attempt import Attempt, running, waiting_out_outages
 from buquet.contrib.celery.delivery import Delivery, in_flight
 from buquet.core.celery_calls import CHORD_JOIN
+from buquet.core.commit import Commit
+from buquet.core.doorbell import keys_to_announce
 from buquet.core.model import Task
 from buquet.core.records import Progress
 from buquet.errors import InvalidPayload
 from buquet.events.hooks import current_task
+from buquet.store.notifications import MAX_KEYS_PER_NOTIFICATION
 from buquet.worker import TaskContext
 from buquet.worker.execute.context import Middleware, attempt_context
 from buquet.worker.execute.tracebacks import ChildTraceback, describe, traceback_of
@@ -81,6 +84,7 @@ class _Report:
     meta: dict[str, Any] | None = None
     retry_delay: float | None = None
     progress: Progress | None = None
+    new_entries: Sequence[str] = ()
     own_error: BaseException | None = None
     traceback: tuple[str, str, str] | None = None
 
@@ -136,6 +140,7 @@ def _take_report(delivery: Delivery, report: _Report) -> None:
     attempt.celery_id = report.celery_id
     attempt.meta = report.meta
     attempt.retry_delay = report.retry_delay
+    attempt.context._claim.new_entries = report.new_entries  # noqa: SLF001
     delivery.own_error = report.own_error
     delivery.error = _error_of(report.traced)
     if report.progress:
@@ -240,8 +245,12 @@ def _run_call(call: _Call, trace: Callable[..., _Traced], arguments: Any) -> _Re
 def _run_in_child(host: Link, call: _Call, trace: Any, arguments: Any) -> _Report:
     claim = _ChildClaim(call, host.progress_socket)
     attempt = Attempt(host.app, _ChildContext(claim, host.queue), call.request, call.request["id"])
-    with _ignoring_sigterm() if host.ignores_sigterm else nullcontext():
+    with (
+        _ignoring_sigterm() if host.ignores_sigterm else nullcontext(),
+        _noting_new_entries(host.queue) as new_entries,
+    ):
         report = _trace(attempt, trace, arguments, host.middleware)
+    report.new_entries = new_entries
     report.progress = claim.progress
     if error := report.own_error or _error_of(report.traced):
         stored = traceback_of(error)
@@ -249,6 +258,22 @@ def _run_in_child(host: Link, call: _Call, trace: Any, arguments: Any) -> _Repor
     if report.own_error:
         report.own_error = get_pickleable_exception(report.own_error)
     return report
+
+
+@contextmanager
+def _noting_new_entries(queue: Queue) -> Iterator[list[str]]:
+    """Collect the keys of the first due entries that the block writes, for the parent's worker."""
+    entry_keys: list[str] = []
+
+    def note(commit: Commit) -> None:
+        if len(entry_keys) < MAX_KEYS_PER_NOTIFICATION:
+            entry_keys.extend(keys_to_announce(commit))
+
+    queue.ledger.observers.append(note)
+    try:
+        yield entry_keys
+    finally:
+        queue.ledger.observers.remove(note)
 
 
 @contextmanager

@@ -257,6 +257,8 @@ def _load_batch(
     # batch, and reading it again costs a twelfth of a refused PUT.
     age = (now - candidate.modified).total_seconds()
     max_age = COMMIT_TIME_LIMIT / 2 if is_alone else ENTRY_TO_BATCH_WRITE_SECONDS
+    if candidate.is_read_ahead:  # in a database, a lost race costs no more than a read
+        max_age = max(max_age, REREAD_PAUSE_SECONDS)
     if candidate.loaded and age < max_age:
         return candidate.loaded
     optimistic = is_alone and candidate.is_unread

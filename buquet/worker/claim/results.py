@@ -28,6 +28,23 @@ def write_result(context: ClaimContext, outcome: Outcome) -> None:
         write_group(context, [Write(held)])
 
 
+def write_result_and_claim(context: ClaimContext, outcome: Outcome) -> bool:
+    """Write a result together with this thread's next claim, if possible. Return whether it is.
+
+    A task that runs at most once can't be prefetched, so it would otherwise take two writes.
+    """
+    held = context.batches.get(outcome.claim.task.batch_id)
+    # A task that waits for this result may be more urgent than the next batch.
+    if not (held and held.is_grouped) or held.batch.marks or len(held.batch.unfinished) > 1:
+        return False
+    candidate = context.dispatcher.take_copy()
+    if candidate is None:
+        return False
+    held.add([outcome])
+    claim_group(context, [candidate], {}, results=[Write(held)])
+    return True
+
+
 def write_waiting_results(context: ClaimContext) -> None:
     """Write the waiting results of all grouped batches, as one group, unless more will follow."""
     waiting = [held for held in context.batches.all() if held.outcomes and held.is_grouped]

@@ -70,3 +70,12 @@ def _(commit_arguments, draft):
         stored = draft.write.held._context.ledger.store.server.get(batch_key(loaded.batch.id))
         loaded = evolve(loaded, etag=stored.etag if stored else None)
     return loaded, *rest
+
+
+@wrap("G4|index", "a claim beside a result is unconditional", "worker.claim.read._load_batch")
+def _(load_batch, context, candidate, now, **options):
+    loaded = load_batch(context, candidate, now, **options)
+    if loaded and candidate.is_read_ahead:
+        stored = context.ledger.store.server.get(batch_key(loaded.batch.id))
+        loaded = evolve(loaded, etag=stored.etag if stored else None)
+    return loaded

@@ -35,6 +35,16 @@ class Demand:
     _claim_bounds: ClaimBounds | None
     _is_remote: bool
 
+    def next_copy(self) -> Candidate | None:
+        """Return the next batch if it was read ahead, for a thread that has a result to write."""
+        batch = self._order.first()
+        if not (batch and batch.is_read_ahead and batch.loaded):
+            return None
+        if self._claim_bounds and not self._claim_bounds.has_room_to_read(batch):
+            return None
+        # That thread doesn't count as idle yet.
+        return batch if self._load.free_threads >= self._reads.expected_tasks else None
+
     def next_batch(self) -> Candidate | None:
         """Return the next batch for a free thread to read; None if no more tasks are needed."""
         batch = self._order.first()

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from attrs import define
 
+from buquet.core.model import Batch
 from buquet.worker.messages import Candidate
 from buquet.worker.scheduler.choosing.order import Order
 from buquet.worker.scheduler.choosing.reads import Reads
@@ -32,6 +33,18 @@ class Groups:
     def admits(self, batch: Candidate) -> bool:
         """Return whether a batch can be part of a group."""
         return self._groups_commits and batch.tasks <= 1 and not self._rules.is_limited(batch.kind)
+
+    def keeps_copy(self, batch: Batch) -> bool:
+        """Return whether a batch that was read, but not claimed, is kept for a free thread.
+
+        A task that runs at most once can't be prefetched. With a copy, the write of a result can
+        claim it, so that it needn't have a read and a write of its own.
+        """
+        if not self._groups_commits or len(batch.unfinished) != 1:
+            return False
+        [task] = batch.unfinished
+        is_at_most_once = task.max_retries == 0 or task.kind in self._rules.at_most_once_kinds
+        return is_at_most_once and not (task.lost_count or self._rules.is_limited(task.kind))
 
     def begin(self, first_batch: Candidate) -> list[Candidate]:
         """Return more batches to claim together with one, and record that they are being read.

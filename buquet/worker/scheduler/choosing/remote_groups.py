@@ -27,7 +27,8 @@ class RemoteGroups(Groups):
         """Return whether a batch can be part of a group."""
         # Prefetched tasks go before a more urgent task, but a lone thread keeps the exact order.
         is_lone_thread = self._load.threads == 1 and not self._roster.peers
-        return not is_lone_thread and super().admits(batch)
+        is_only_read = batch.kind in self._rules.at_most_once_kinds
+        return (is_only_read or not is_lone_thread) and super().admits(batch)
 
     def _fits(self, batch: Candidate, first_batch: Candidate, size: int, /) -> bool:
         # Races for a peer's share would delay the tasks of this worker's own share.

@@ -12,7 +12,6 @@ from urllib.parse import urlsplit
 APP = os.environ["BENCH_APP"]
 STORE_URL = os.environ["BENCH_STORE_URL"]
 CONCURRENCY = int(os.environ["BENCH_CONCURRENCY"])
-IS_TUNED = os.environ["BENCH_IS_TUNED"] == "True"
 
 RECOVERY_SECONDS = 60
 """buquet's lease. A queue that waits longer by default would look as if it had lost its tasks."""
@@ -81,8 +80,6 @@ match APP:
         if store.scheme == "sqlite":
             # Otherwise, its workers wouldn't sync their commits, as those of the other rows do.
             POTATOQ = {"broker_transport_options": {"durable": True}}
-    case "with_celery" if not IS_TUNED:
-        CELERY_BROKER_URL = f"redis+socket://{store.path}"
     case "with_celery":
         CELERY_BROKER_URL = f"redis+socket://{store.path}"
         CELERY_BROKER_TRANSPORT_OPTIONS = {

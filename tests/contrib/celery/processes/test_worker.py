@@ -230,3 +230,12 @@ def test_reload_restarts_celerys_worker_with_the_new_code(tmp_path):
         project.await_event("signal", name="worker_ready", number=2)
 
         assert project.await_result(project.send("add.s(2, 3)")) == ("SUCCESS", 60)
+
+
+def test_next_step_of_a_chain_needs_no_poll(tmp_path):
+    with Project(tmp_path, "plain") as project:
+        call = project.send("add.s(1, 1) | add.s(1) | add.s(1)")
+
+        project.start_worker("--processes=2", "--poll-min=3000", "--poll-max=3000")
+
+        await_true(lambda: project.result(call) == ("SUCCESS", 4), 45)
