@@ -13,6 +13,7 @@ import pytest
 from buquet import InvalidOptions, InvalidPayload, PermanentError, Progress, TaskNotFound, Worker
 from buquet.core.keys import CONTROL, minute_of
 from buquet.core.records import Ended
+from buquet.store.abilities import Abilities, HasAbilities
 from buquet.testing import FaultyStore
 from buquet.testing.clock import START
 from buquet.worker.execute.context import MAX_PROGRESS_TEXT_CHARS
@@ -187,11 +188,18 @@ def test_a_worker_reports_how_many_tasks_it_has_ended_in_each_minute(world: Worl
     assert reported[-1] == (Ended(begun, completed=1), Ended(begun + 1, failed=1))
 
 
-def a_minute_of(report, *, is_local=False):
+class FaultyDatabase(FaultyStore, HasAbilities):
+    """A store that groups its commits, like PostgreSQL."""
+
+    _abilities = Abilities(groups_commits=True)
+
+
+def a_minute_of(report, *, kind="bucket"):
     """Report eight times a second. Return the heartbeat's requests, and what others saw."""
     world = World()
-    store, seen, calls = FaultyStore(world.store), [], Counter()
-    store.shares_commits = is_local
+    store = (FaultyDatabase if kind == "postgres" else FaultyStore)(world.store)
+    store.shares_commits = kind == "sqlite"
+    seen, calls = [], Counter()
     reader, worker = world.queue(), Worker(world.queue(store, seed=2), check=False)
 
     @worker.task("job")
@@ -221,17 +229,16 @@ def a_minute_of(report, *, is_local=False):
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("is_local", "seconds", "puts"),
-    [(False, 2, 30), pytest.param(True, 0.25, 240, marks=pytest.mark.long)],
+    ("kind", "seconds", "puts"), [("bucket", 2, 30), ("sqlite", 0.25, 240), ("postgres", 0.25, 240)]
 )
-def test_changing_progress_is_fresh_and_adds_only_writes(is_local, seconds, puts):
+def test_changing_progress_is_fresh_and_adds_only_writes(kind, seconds, puts):
     data = {}
 
     def report(context, step):
         data["step"] = step  # the same object each time
         context.report_progress(0.5, data=data)
 
-    calls, seen = a_minute_of(report, is_local=is_local)
+    calls, seen = a_minute_of(report, kind=kind)
 
     behind = [step - (each.data["step"] if each else -1) for step, each in enumerate(seen)]
     assert max(behind) / 8 <= seconds
