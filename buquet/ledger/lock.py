@@ -58,6 +58,10 @@ class Lock:
                 return True
         return False
 
+    def time_left(self) -> timedelta:
+        """Return how long the lease lasts as far as this process knows, with no request."""
+        return self._until - self._ledger.now()
+
     def refresh(self, span: timedelta) -> None:
         """Read the lock, to learn whether another process has taken, renewed or released it."""
         if current := self._ledger.store.get(self._key, unless=self._etag):

@@ -7,6 +7,7 @@ from itertools import count
 import pytest
 
 from buquet import PermanentError, Queue, Sweeper, TaskStatus
+from buquet.core.keys import lock_key
 from tests.fleet.fleet import new_fleet
 from tests.simulation.engine import Process
 from tests.simulation.faults.planting import returns, skip, with_altered
@@ -178,8 +179,10 @@ def test_dependents_wait_only_for_the_lease_and_a_sweep_on_another_machine(store
 def lose_wake_up(fleet, task_id):
     """Run a worker that dies as soon as it has stored a task's result."""
     fleet.start(types=("other",), sweep_interval=None)
-    process = fleet.processes[-1]
+    kill_after_result(fleet, fleet.processes[-1], task_id)
 
+
+def kill_after_result(fleet, process, task_id):
     def die_after_result(request):
         if request.process is process and fleet.queue.get(task_id).status.is_final:
             process.die()
@@ -188,6 +191,28 @@ def lose_wake_up(fleet, task_id):
 
     server_of(fleet).fault = die_after_result
     fleet.run(2)
+
+
+@pytest.mark.parametrize("lease", [LEASE_SECONDS, 30])
+@pytest.mark.parametrize("peer_starts_at", [45, heavy(5), heavy(25), heavy(58)])
+@pytest.mark.parametrize("killed_at", [61, 121, heavy(90), heavy(117), heavy(150), heavy(176)])
+def test_a_key_continues_although_the_dead_worker_held_the_sweep_lock(
+    lease, peer_starts_at, killed_at
+):
+    with new_fleet(1, "postgres") as fleet:
+        fleet.start(types=("other",), lease=lease)
+        fleet.run(peer_starts_at)
+        fleet.start(lease=lease)
+        fleet.run(killed_at - peer_starts_at)
+        assert fleet.queue.store.get(lock_key("sweep"))
+        first = fleet.submit(0, "other", order_key="key")
+        second = fleet.submit(0, order_key="key")
+        kill_after_result(fleet, fleet.processes[0], first)
+        assert fleet.queue.get(second).is_waiting
+
+        fleet.run(lease + SWEEP_SECONDS - 1)
+
+        assert second in fleet.waits
 
 
 def test_sweeper_checks_a_batch_again_that_it_read_just_before_the_death():
