@@ -19,9 +19,18 @@ from attrs import define, evolve, field
 
 from buquet.client.submit import build, unique
 from buquet.client.submit.build import MAX_BATCH_BYTES, Item
-from buquet.core import codec, dependencies, id_runs, index, keys, sequences
+from buquet.core import codec, dependencies, id_runs, index, keys, payload, sequences
 from buquet.core.dependencies import MARK_LIFETIME
-from buquet.core.model import DEPENDENCIES, FLAT_KEYS, ORDERED, Batch, Mark, Task, changed
+from buquet.core.model import (
+    DEPENDENCIES,
+    FLAT_KEYS,
+    ORDERED,
+    Batch,
+    Mark,
+    Task,
+    changed,
+    unread_payloads,
+)
 from buquet.core.transitions import Facts
 from buquet.errors import Contention, StoreError, StoreUnavailable, StoreUnclear
 from buquet.handlers import resolve
@@ -110,7 +119,7 @@ class _Append:
             except StoreUnclear as error:  # a mark too many does no harm
                 raise StoreUnavailable(f"Could not prepare an ordered submit: {error}") from error
             if last and (tasks := found or self._write(last)):
-                return tasks
+                return list(map(_unshared, tasks))
         contention = Contention(serial_id(self._items[0]), tries)
         contention.order_key = self._items[0].order_key
         raise contention
@@ -136,6 +145,7 @@ class _Append:
             if self._ledger.store.clock.monotonic() - begun > COMMIT_TIME_LIMIT:
                 self._unclear_tasks.extend(added)
         if isinstance(result, Loaded):
+            self._ledger.recent.remember(result)
             return added
         # After a slow response, a busy batch may have forgotten the id of a write that took effect.
         return self._own(result.current.batch.tasks) if result.current else []
@@ -218,13 +228,20 @@ class _Append:
         return [unique.as_duplicate(self._ledger, holder, first, self._key)] if holder else []
 
 
+def _unshared(task: Task) -> Task:
+    """Return a copy for the caller. Changes to its input must not reach the batch's next write."""
+    if "input" in unread_payloads(task):
+        return changed(task, headers=dict(task.headers))
+    return changed(task, input=payload.copy(task.input), headers=dict(task.headers))
+
+
 def _open_batch(ledger: Ledger, item: Item) -> Loaded | None:
     """Return a sequence's last batch, or a new one if the item doesn't fit; None after a race."""
     facts = ledger.facts()
     batch_id = serial_id(item)
     behind = None
     if listed := ledger.store.list(keys.BATCHES + sequences.shared_prefix(batch_id), limit=1):
-        last = ledger.load(keys.batch_id_of(listed[0].key) or batch_id)
+        last = ledger.recent.load(keys.batch_id_of(listed[0].key) or batch_id)
         if last is None or _fits(last.batch, item, facts.now):
             return last
         # Renew an old mark. If the batch were pruned now, another submit would start at number 0.

@@ -15,6 +15,7 @@ from buquet.core.model import Batch, Mark, Task
 from buquet.core.transitions import Facts
 from buquet.errors import StoreUnavailable, StoreUnclear, UnknownDependency
 from buquet.ledger.ledger import EditWrapper, Ledger
+from buquet.ledger.reader import Loaded
 
 logger = logging.getLogger(__name__)
 
@@ -91,9 +92,14 @@ def _write_marks(
 
     absent = index.new_batch(batch_id, "")
     try:
-        return ledger.change(batch_id, guard(edit) if guard else edit, absent=absent).batch
+        loaded = ledger.recent.load(batch_id) or Loaded(absent, None)
+        marked = ledger.change(
+            batch_id, guard(edit) if guard else edit, absent=absent, loaded=loaded
+        )
     except StoreUnclear as error:  # a mark too many does no harm
         raise StoreUnavailable(f"Could not record a dependency: {error}") from error
+    ledger.recent.remember(marked)
+    return marked.batch
 
 
 def _marked_tasks(batch: Batch, marks: list[Mark]) -> dict[str, Task | None]:

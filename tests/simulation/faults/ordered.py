@@ -38,11 +38,11 @@ def _(open_batch, *arguments):
 @wrap("turn", "a new batch only waits for the one before it", f"{APPEND}._open_batch")
 def _(open_batch, ledger, item):
     def load(batch_id):
-        last = ledger.load(batch_id)
+        last = ledger.recent.load(batch_id)
         is_closed = last and sequences.closed_at(last.batch)
         return evolve(last, batch=changed(last.batch, behind=None)) if is_closed else last
 
-    return open_batch(altered(ledger, "load", load), item)
+    return open_batch(altered(ledger, "recent.load", load), item)
 
 
 @wrap("position", "a batch stays open when the next is created", f"{APPEND}._open_batch")
