@@ -272,6 +272,27 @@ def test_late_tasks_are_swept_and_old_ones_pruned(clock: FakeClock, queue: Queue
     assert list(queue.list("expired")) == []
 
 
+@pytest.mark.parametrize("age", ["7d", timedelta(days=7), 7 * 86400])
+@pytest.mark.parametrize("status", [None, "cancelled,failed", ["cancelled"]])
+def test_prune_takes_its_options_as_keywords(queue: Queue, age: object, status: object) -> None:
+    queue.cancel(thumbnail.submit(7).id)
+    queue.store.clock.advance(days=8)
+
+    call_command("buquet_prune", older_than=age, status=status, stdout=StringIO())
+
+    assert list(queue.list()) == []
+
+
+def test_the_worker_takes_durations_as_text_in_keywords(queue: Queue) -> None:
+    task = thumbnail.submit(7)
+
+    with pytest.raises(CommandError, match="grace: 'soon'"):
+        call_command("buquet_worker", burst=True, grace="soon")
+    call_command("buquet_worker", burst=True, grace="10s", verbosity=0)
+
+    assert queue.get(task.id).status == "completed"
+
+
 def test_schedules_are_saved_listed_and_changed(
     queue: Queue, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -7,13 +7,13 @@ from typing import Any
 from attrs import asdict
 from django.core.management.base import CommandError, CommandParser
 
-from buquet.cli.options import parse_duration_option, split_names
+from buquet.cli.options import split_names
 from buquet.contrib.django.management.base import (
     QueueCommand,
-    as_argparse_type,
     submit_outbox_before_prune,
 )
 from buquet.contrib.django.site import get_queue
+from buquet.core.times import parse_duration
 
 
 class Command(QueueCommand):
@@ -26,7 +26,6 @@ class Command(QueueCommand):
         super().add_arguments(parser)
         parser.add_argument(
             "--older-than",
-            type=as_argparse_type(parse_duration_option),
             required=True,
             metavar="DURATION",
             help="Minimum time since a task last changed: 7d, 12w. At least a day.",
@@ -46,12 +45,15 @@ class Command(QueueCommand):
 
     def handle(self, **options: Any) -> None:
         """Prune the queue, and print the counts."""
+        # `call_command` passes its keywords on without parsing them.
+        age = options["older_than"]
+        older_than = parse_duration(age) if isinstance(age, str) else age
         queue = get_queue(options["backend"])
         if not options["dry_run"]:
             submit_outbox_before_prune(queue)
         report = queue.prune(
-            older_than=options["older_than"],
-            status=options["status"],
+            older_than=older_than,
+            status=split_names(options["status"]),
             dry_run=options["dry_run"],
         )
         self.report(asdict(report))

@@ -9,7 +9,7 @@ from typing import Any, get_type_hints
 
 import typer
 from attrs import evolve, fields
-from django.core.management.base import CommandParser
+from django.core.management.base import CommandError, CommandParser
 
 from buquet.cli.app import app
 from buquet.cli.commands.worker import WorkerOptions
@@ -30,6 +30,8 @@ _WORKER_OPTION_DEFAULTS = {
 }
 """The options of `buquet worker`, with their defaults."""
 
+_HINTS = get_type_hints(WorkerOptions, include_extras=True)
+
 
 class Command(base.QueueCommand):
     """An alias of `buquet worker`. Under `call_command`, the worker runs in the calling thread."""
@@ -39,17 +41,16 @@ class Command(base.QueueCommand):
     def add_arguments(self, parser: CommandParser) -> None:
         """Declare the options of `buquet worker`, so that `call_command` takes them as keywords."""
         super().add_arguments(parser)
-        hints = get_type_hints(WorkerOptions, include_extras=True)
         for name, default in _WORKER_OPTION_DEFAULTS.items():
             flag = f"--{name.replace('_', '-')}"
-            option = hints[name].__metadata__[0]
+            option = _HINTS[name].__metadata__[0]
             text = (option.help or "").replace("%", "%%")
             if default is False:
                 parser.add_argument(flag, action="store_true", help=text)
             else:
                 parser.add_argument(
                     flag,
-                    action="append" if hints[name].__origin__ == list[str] | None else "store",
+                    action="append" if _HINTS[name].__origin__ == list[str] | None else "store",
                     type=base.as_argparse_type(option.parser or str),
                     metavar=option.metavar,
                     default=default,
@@ -61,7 +62,7 @@ class Command(base.QueueCommand):
         given["queue_name"] = split_names(given["queue_name"])
         given["types"] = as_tuple(given["types"])
         chosen = {
-            name: given[name]
+            name: _parsed(name, given[name])
             for name in _WORKER_OPTION_DEFAULTS
             if given[name] != _WORKER_OPTION_DEFAULTS[name]
         }
@@ -108,3 +109,12 @@ def _run_buquet_worker(
     )
     with within(site):
         program(["worker", base.WORKER_IMPORT_PATH, *flags])
+
+
+def _parsed(name: str, value: Any) -> Any:
+    """Parse an option that is still text, since `call_command` doesn't parse its keywords."""
+    parse = _HINTS[name].__metadata__[0].parser
+    try:
+        return parse(value) if parse and isinstance(value, str) else value
+    except typer.BadParameter as error:
+        raise CommandError(f"{name}: {error.message}") from error
