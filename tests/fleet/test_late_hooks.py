@@ -6,6 +6,7 @@ from unittest import mock
 import pytest
 
 from buquet import PermanentError
+from buquet.worker.claim.claimed_batch import MAX_ALERTS_IN_A_ROW
 from tests.fleet.fleet import new_fleet
 from tests.simulation.faults.planting import returns
 from tests.support.planted_faults import caught
@@ -64,6 +65,18 @@ def test_one_thread_reports_a_failure_before_its_next_task():
     assert hooked_ids == [task_id]
 
 
+def test_one_thread_reports_several_failures_before_its_next_task():
+    with new_fleet(1, "sqlite") as fleet:
+        hooked_ids = []
+        failing_ids = [fleet.submit(None) for _ in range(5)]
+        failing_ids.append(start_backlog_that_turns_slow(fleet, fails=True, threads=1))
+        fleet.workers[0].on_failed(lambda task: hooked_ids.append(task.id))
+
+        fleet.run(3)
+
+    assert hooked_ids == failing_ids
+
+
 def test_one_thread_writes_a_backlog_of_failures_together():
     def fail(seconds, context):
         fleet.handle(seconds, context)
@@ -79,7 +92,7 @@ def test_one_thread_writes_a_backlog_of_failures_together():
         with mock.patch.object(store, "commit_many", wraps=store.commit_many) as commit_many:
             fleet.finish()
 
-    assert 0 < commit_many.call_count < 30
+    assert 0 < commit_many.call_count - MAX_ALERTS_IN_A_ROW < 29
 
 
 def test_one_thread_reports_a_later_failure_before_its_next_task_too():
