@@ -169,6 +169,24 @@ def test_dependents_start_although_the_replacement_dies_as_it_deletes_the_lock_f
         assert last in fleet.waits
 
 
+def test_replacement_starts_an_urgent_task_before_it_reads_all_finished_dependents():
+    with new_fleet(1, "aws") as fleet:
+        machine = {}
+        first, _ = fleet.queue.submit_many([("work", 0), ("work", 3600)])
+        dependent_ids = [fleet.submit(0, depends_on=first.id) for _ in range(100)]
+        killer = Killer(fleet, [], machine=machine)
+        fleet.run(60)
+        assert fleet.waits.keys() >= set(dependent_ids)
+        killer.kill()
+        urgent_id = fleet.submit(0, priority=10)
+        fleet.calls.clear()
+
+        while urgent_id not in fleet.waits:
+            fleet.run(0.05)
+
+        assert fleet.calls["get"] < 50
+
+
 @pytest.mark.parametrize("store", STORES)
 @pytest.mark.parametrize("workflow", [cascade, sequence])
 def test_dependents_wait_only_for_the_lease_and_a_sweep_on_another_machine(store, workflow):
@@ -220,7 +238,7 @@ def test_sweeper_checks_a_batch_again_that_it_read_just_before_the_death():
         dependency = fleet.submit(0, "other")
         dependent = fleet.submit(0, depends_on=dependency)
         fleet.start()
-        fleet.run(185)  # the third sweep has read the dependent
+        fleet.run(242)  # the fourth sweep has read the dependent
         lose_wake_up(fleet, dependency)
         assert fleet.queue.get(dependent).is_waiting
 
