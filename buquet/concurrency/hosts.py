@@ -5,8 +5,8 @@ from __future__ import annotations
 import inspect
 import sys
 import threading
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from types import FrameType
 from typing import Any
@@ -30,6 +30,25 @@ def current_greenlet() -> Any:
 def is_main_thread(thread: threading.Thread) -> bool:
     """Return whether a thread is the main one. Under eventlet, only its name shows that."""
     return thread is threading.main_thread() or getattr(thread, "name", "") == "MainThread"
+
+
+_worker_process_blocks: list[None] = []
+
+
+@contextmanager
+def as_worker_process() -> Iterator[None]:
+    """If this is the main thread, note that the process belongs to a worker within the block."""
+    blocks = _worker_process_blocks if is_main_thread(threading.current_thread()) else []
+    blocks.append(None)
+    try:
+        yield
+    finally:
+        blocks.pop()
+
+
+def is_worker_process() -> bool:
+    """Return whether a worker has the main thread, so that this process is no web server."""
+    return bool(_worker_process_blocks)
 
 
 def frame_of_first_greenlet() -> FrameType | None:

@@ -1,6 +1,8 @@
 """A server that stays read-only, on a fake clock. For short failovers, see `test_network.py`."""
 
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from contextvars import Context
 
 import psycopg
 import pytest
@@ -165,6 +167,30 @@ def test_a_submit_in_a_workers_thread_keeps_its_retries(database, refused_queue)
 
     with as_worker_thread():
         assert refused_queue.submit("mail").status == "pending"
+
+
+@pytest.mark.parametrize("is_main_job", [True, False])
+def test_a_handlers_own_thread_keeps_its_retries_unless_the_process_has_another_job(
+    database, refused_queue, is_main_job
+):
+    queue = connect("memory:")
+    worker = Worker(queue)
+
+    @worker.task("mail")
+    def mail(input):
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(Context().run, refused_queue.submit, "mail").result()
+
+    task = queue.submit("mail", max_retries=0)
+    database.turn_read_only(seconds=5)
+
+    if is_main_job:
+        worker.run(burst=True)
+    else:
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(worker.run, burst=True).result()
+
+    assert queue.get(task.id).status == ("completed" if is_main_job else "failed")
 
 
 def test_a_drain_keeps_retrying_results_but_not_submits(database, queue, caplog):
