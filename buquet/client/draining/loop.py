@@ -170,6 +170,8 @@ class ImmediateMode:
         """The same for Django's and Flask's default workers, which run the remaining tasks."""
         self.started: list[Callable[..., object]] = []
         """The startup hooks that `workers` have called. A fallback does not call them again."""
+        self.postponed_ids: set[str] = set()
+        """The tasks that earlier loops have left for a retry. A drain may wait for them."""
         self._queue = queue
         self._reporter = reporter
         self._is_eager = is_eager

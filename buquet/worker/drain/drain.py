@@ -115,11 +115,26 @@ class Drain:
         with self._registration.registered(self.heartbeat.beat, self._observe):
             # There is no pool to wake: each step ends by calling the hooks.
             hooks.workers[self._id] = HookCallers(lambda: None, loop=self._loop)
+            immediate = self._queue.immediate
             try:
+                if immediate and self._retries:
+                    self._adopt_postponed(immediate.postponed_ids)
                 yield self
             finally:
                 hooks.workers.pop(self._id, None)
                 hooks.run_pending()
+                if immediate:
+                    immediate.postponed_ids.update(self._registration.postponed)
+
+    def _adopt_postponed(self, task_ids: set[str]) -> None:
+        """Wait for the retries that immediate submits have left, as for this drain's own."""
+        for task_id in list(task_ids):
+            batch = self._ledger.batch(keys.batch_id_of_task(task_id))
+            task = batch.task(task_id) if batch else None
+            if task is None or task.status is not TaskStatus.PENDING:
+                task_ids.discard(task_id)
+            elif task.task_type in self._record.task_types:
+                self._registration.postponed[task_id] = task.available_at
 
     def report(self) -> RunReport:
         """Return the counts of this drain, and how many tasks are left."""

@@ -318,6 +318,33 @@ def test_drain_with_retries_does_not_wait_for_delayed_dependent(buquet_queue, ot
     assert (report.left, buquet_queue.get(later.id).status) == (0, "pending")
 
 
+def failing_once(_, context):
+    if context.attempt == 1:
+        raise RetryableError("busy", delay=60)
+
+
+def test_drain_waits_for_the_retry_of_an_immediate_submit():
+    queue = connect("memory:", clock=FakeClock(), immediate=True)
+    other = serving(queue, other=str)
+    worker = serving(queue, flaky=failing_once)
+    task = queue.submit("flaky")
+
+    assert other.drain(retries=True).left == 0
+    assert worker.drain(retries=True).left == 0
+    assert queue.get(task.id).status == "completed"
+
+
+def test_drain_does_not_wait_for_an_immediate_submit_that_was_cancelled():
+    queue = connect("memory:", clock=FakeClock(), immediate=True)
+    worker = serving(queue, flaky=failing_once)
+    queue.submit("flaky", delay=3600)
+    queue.cancel(queue.submit("flaky").id)
+    started_at = queue.now()
+
+    assert worker.drain(retries=True).left == 0
+    assert queue.now() == started_at
+
+
 def test_drain_does_not_count_expired_rate_limited_task_as_left(buquet_queue):
     def flaky(_):
         raise RetryableError("busy", delay=1)
