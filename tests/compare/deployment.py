@@ -37,6 +37,7 @@ INCIDENT_SECONDS = 30
 PHASE_SECONDS = {"before": 15, "during": INCIDENT_SECONDS, "settling": 20, "after": 40}
 SECOND_INCIDENT_DELAY = 15
 BURST_SECONDS = 20
+SWEEP_SECONDS = 60
 OVERDUE_TASKS = 3000
 
 OVERDUE_TASKS_ON_SQLITE = 12_000
@@ -120,7 +121,14 @@ class Deployment:
             durations["during"] += SECOND_INCIDENT_DELAY
         phases = {phase: self._send_traffic(seconds) for phase, seconds in durations.items()}
         self.fleet.run(max(self.plan.ttl, 60 if self.plan.has_bursts else 20))
+        self._wait_for_a_sweep(phases["after"][0]["unserved"])
         return self._figures(phases)
+
+    def _wait_for_a_sweep(self, task_ids):
+        """Busy workers leave these expiries to a sweep. Its delay must not count as `NEVER`."""
+        end = self.fleet.engine.time + SWEEP_SECONDS
+        while self.fleet.engine.time < end and not self._hook_delays.keys() >= set(task_ids):
+            self.fleet.run(5)
 
     def _figures(self, phases):
         outcomes = self._outcomes
@@ -190,7 +198,7 @@ class Deployment:
                 self._repeat(BURST_SECONDS, self._start_unless_running, number)
             fleet.run(3 if number == 0 else 0.5)
         if plan.has_bursts:
-            self._repeat(60, self._start_sweep)
+            self._repeat(SWEEP_SECONDS, self._start_sweep)
         if self._web_app:
             self._repeat(FORWARD_SECONDS, self._web_app.forward)
         if "two kills" in plan.incidents:  # the first, early enough for its tasks to run again

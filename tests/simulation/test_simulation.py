@@ -238,6 +238,12 @@ def test_past_guarantee_violations_do_not_recur(path: Path) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.parametrize(("seed", "family"), [(1370174, "seed"), (1370253, "groups")])
+def test_the_rules_allow_for_a_writer_that_was_suspended_for_an_hour(seed, family) -> None:
+    assert run_seed(seed, family).violation is None
+
+
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("seed", "hash_seed"),
     [

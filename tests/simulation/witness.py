@@ -170,7 +170,7 @@ class Witness(MemoryStore):
     undeleted: set[str] = field(factory=set)
     """The keys of which a delete has failed, or the record that precedes it."""
     created: dict[str, datetime] = field(factory=dict)
-    """When each batch came to be."""
+    """When each batch came to be, or when its last late write arrived."""
     deleted: dict[str, Task] = field(factory=dict)
     """The tasks that were deleted, with their batch, or since many with their key came later."""
     claimed_inputs: dict[tuple[str, str | None], Any] = field(factory=dict)
@@ -395,7 +395,8 @@ class Witness(MemoryStore):
         if self.is_late and self._missing(new):
             self.owed.add(new.id)
             self.were_late.add(new.id)
-        self.created.setdefault(new.id, self.now())
+        # Workers can't be late for a write that was itself held up for long.
+        self.created[new.id] = self.now() if self.is_late else self.created.get(new.id, self.now())
         self._check_index(new)
         self._check_entry(old, new)
         before = {task.id: task for task in old.tasks} if old else {}
@@ -560,7 +561,7 @@ class Witness(MemoryStore):
         if key is None:
             return
         lead = PROMISED_LEAD if old is None and new.id in self.promised else timedelta(0)
-        if wrong := _wrong_with(new, self.now(), lead):
+        if wrong := _wrong_with(new, self.now(), lead + self._gain_during_pauses()):
             raise Violation(f"index: {key} {wrong}")
         if key == _ready_key(old):
             return
@@ -576,6 +577,12 @@ class Witness(MemoryStore):
         may_be_old = self.is_late or (old is None and bool(new.waiting))
         if not may_be_old and new.due < keys.minute_of(self.now()) - WATERMARK:
             raise Violation(f"index: {key} was written below the watermark")
+
+    def _gain_during_pauses(self) -> timedelta:
+        """Return how far the writer's clock has run ahead while it couldn't ask for the time."""
+        writer = self.processes[self.caller]
+        longest = max((seconds for _, seconds in writer.pauses), default=0)
+        return timedelta(seconds=max(writer.drift, 0) * longest)
 
     def _check_task(self, old: Task | None, new: Task) -> None:
         self.claimed_inputs[new.id, new.lease_id] = new.input
