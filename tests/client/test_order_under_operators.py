@@ -264,6 +264,31 @@ def test_unfinished_tasks_of_a_lost_and_a_new_queue_are_not_mixed(
     assert startable(target) == before[:1]
 
 
+def test_a_restore_leaves_out_the_tasks_behind_a_conflict_and_a_cancelled_batch(world, queue):
+    queue.cancel_many(append(queue, 6)[2:4])
+    backup = with_backup(world, 0, finishes=False)
+    lose(world)
+    world.clock.advance(days=2)
+    append(world.queue(), 4, 100)
+    world.finish_all()
+
+    report = backup.queue().copy_to(world.queue())
+
+    assert (len(report.conflicts), unfinished(world)) == (2, [])
+
+
+def test_a_backup_that_missed_the_end_of_a_task_reports_the_later_ones(world, queue):
+    backup = with_backup(world, 2, finishes=False)
+    append(queue, 2, 2)
+    queue.submit("unserved", 4, order_key="key")
+    world.worker().drain()
+    prune(world)
+
+    report = queue.copy_to(backup.queue())
+
+    assert (len(report.conflicts), unfinished(backup)) == (1, [0, 1])
+
+
 def test_a_backup_follows_a_sequence_whose_middle_was_cancelled(world, queue):
     ids = append(queue, 6)
     queue.cancel_many(ids[2:4])

@@ -35,9 +35,13 @@ class OrderGuard:
         blocker = self._blocker(batch)
         return blocker.id if blocker and self._has_finished_in_source(blocker) else None
 
+    def waits_for_uncopied(self, batch: Batch) -> bool:
+        """Return whether a batch is behind one that this pass could not copy."""
+        return bool(batch.behind) and sequences.previous_batch_id(batch.id) in self.uncopied_ids
+
     def decide(self, batch: Batch) -> Verdict:
         """Return `COPY` if writing the batch lets no task of its key start out of turn."""
-        if batch.behind and sequences.previous_batch_id(batch.id) in self.uncopied_ids:
+        if self.waits_for_uncopied(batch):
             return Verdict.CONFLICT
         blocker = self._blocker(batch)
         if blocker and not (self._is_dry and self._has_finished_in_source(blocker)):
