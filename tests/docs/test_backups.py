@@ -40,6 +40,8 @@ def follow(part):
         program, *arguments = shlex.split(line)
         if program == "buquet":
             results.append(CliRunner().invoke(app, arguments))
+            if results[-1].exit_code and block.startswith("set -e"):
+                break
         else:
             subprocess.run(["sh", "-c", line], check=True)
     return {result.exit_code for result in results}, "".join(result.stderr for result in results)
@@ -91,7 +93,7 @@ def test_a_week_of_backups_survives_the_loss_of_the_file(clock):
     with connect("sqlite:///queue.db", clock=clock) as new:
         new.submit("sync", "after the loss", unique="stock")
     exit_codes, warnings = follow("--older-than")
-    assert (exit_codes, "Deleted" in warnings) == ({0, 1}, False)
+    assert (exit_codes, "Deleted" in warnings) == ({1}, False)
 
     exit_codes, notice = follow("mv queue.db*")
     assert (exit_codes, notice.partition(".")[0]) == ({0}, "Paused: email")
