@@ -38,7 +38,7 @@ from buquet.core.records import ALL_TASK_TYPES
 from buquet.errors import HandlerOutdated, InvalidOptions, InvalidTransition, StoreError
 from buquet.store import Stored
 from buquet.testing import Crash
-from tests.simulation import declaring, deploys, forgetting, resuming
+from tests.simulation import declaring, deploys, forgetting, operators, resuming
 from tests.simulation.dependency_rules import DependencyRules
 from tests.simulation.engine import START, Process, sleep_until
 from tests.simulation.forwarding import Outbox
@@ -143,6 +143,8 @@ class Part:
                 self._switch(act)
             elif act.what in chores:
                 chores[act.what]()
+            elif act.what in operators.ACTS:
+                operators.perform(act, self.queue, self.server, self.process.name)
             else:
                 self._change(act)
 

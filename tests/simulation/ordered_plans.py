@@ -8,7 +8,7 @@ from typing import Any
 
 from attrs import evolve
 
-from tests.simulation import feature_plans, progress_plans, prompt_plans
+from tests.simulation import feature_plans, operators, progress_plans, prompt_plans
 from tests.simulation import plan as main_plans
 from tests.simulation.plan import (
     A_DAY,
@@ -230,6 +230,54 @@ def _prunes(plan: Plan, chance: Random) -> Plan:
     return evolve(plan, actors=actors, fates=fates, calm_at=day + CALM_AT)
 
 
+def _bulk_changes(plan: Plan, chance: Random) -> Plan:
+    """Operators end stuck sequences and resubmit them, while workers are quick to start tasks.
+
+    Each command is a process of its own, which may be killed, and is then repeated.
+    """
+    first = [_job(0, delay=chance.choice([9.0, 25.0]), order=key) for key in "ab"]
+    rest = [_job(at, 0.0, count=5, order=chance.choice(["a", "ab"])) for at in (0, 1.5)]
+    ending = chance.choice(["cancel all", "cancel all", "cancel type", "expire all"])
+    status = "expired" if ending == "expire all" else "cancelled"
+    commands = [Act(at, ending, which=chance.choice([0, 0, 3])) for at in (4.0, 6.0)]
+    commands += [Act(at, f"resubmit {status}", which=chance.choice([0, 3, 4])) for at in (12, 17)]
+    processes = [_client(chance, f"operator-{n}", [act]) for n, act in enumerate(commands)]
+    kinds = ("die_before", "die_after", "refused", "cut", "late", "slow")
+    fates = [
+        Fate(each.name, chance.randint(1, 5), chance.choice(kinds), 1.5, "put tasks")
+        for each in processes
+        if chance.random() < 0.4
+    ]
+    workers = [evolve(each, poll=0.5) for each in _workers(chance, 2)]
+    actors = (_client(chance, "producer", first + rest), *processes, *workers)
+    plan = _with_batch_size(plan, chance.choice([1, 2, 3]))
+    return evolve(plan, actors=actors, fates=tuple(fates))
+
+
+def _blocked_keys(plan: Plan, chance: Random) -> Plan:
+    """A sweep from cron meets a long sequence, whose batches are all due for their recheck."""
+    producer = _client(chance, "producer", [_job(0, delay=28.0), _job(0, 0.0, count=9)])
+    cron = _client(chance, "operator", [Act(chance.uniform(21, 25), "sweep blocked")])
+    workers = [evolve(each, sweeps=False) for each in _workers(chance, 1)]
+    return evolve(_with_batch_size(plan, 1), actors=(producer, cron, *workers))
+
+
+def _dead_sweepers(plan: Plan, chance: Random) -> Plan:
+    """The worker that holds the sweep lock dies between a result and the next task's turn."""
+    worker = evolve(_workers(chance, 1)[0], lease=operators.LEASE, sweeps=True, poll=5.0)
+    holder = evolve(worker, name=operators.DEAD_SWEEPER, types=("job",))
+    peer = evolve(worker, begins=chance.uniform(5, 55), types=("mail",))
+    at = chance.uniform(58, 72) + chance.choice([0, 0, 60])
+    submits = [_job(at, 1.0, delay=3.0), _job(at, task_type="mail")]
+    return evolve(
+        plan,
+        actors=(_client(chance, "producer", submits), holder, peer),
+        fates=(Fate(holder.name, 2, "die_after", among="put tasks"),),
+        calm_at=at + 20,
+        recheck=180.0,
+    )
+
+
 def _borrowed(plan: Plan, chance: Random) -> Plan:
     """Most submits of another family's plan get order keys, and its rules must still hold."""
     family = chance.choice([main_plans, feature_plans, progress_plans, prompt_plans])
@@ -264,6 +312,10 @@ SCENES = (
     _anything,
     _suspensions,
     _anything,
+    _bulk_changes,
+    _blocked_keys,
+    _bulk_changes,
+    _dead_sweepers,
 )
 """Their number has no factor in common with that of `STORES`."""
 
@@ -302,7 +354,7 @@ def _times(chance: Random, count: int, begin: float, end: float) -> list[float]:
 
 
 def _client(chance: Random, name: str, acts: Iterable[Act]) -> Actor:
-    kind = "operator" if name in ("operator", "pruner") else "producer"
+    kind = "operator" if name.startswith(("operator", "pruner")) else "producer"
     return Actor(name, kind, acts=tuple(acts), has_code=chance.random() < 0.7, **draw_clock(chance))
 
 

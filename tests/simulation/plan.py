@@ -77,14 +77,14 @@ class Act:
     """`submit`, `submit_many`, `cancel`, `cancel_many`, `replay`, `resubmit`, `mark_expired`,
     `archive`, `list`, `sweep`, `pause`, `resume` or `prune`; or `save`, `enable` or `disable` a
     schedule, or `plan` all; `run_now`; `revive`, a replay with dependents; or `commit` tasks to
-    the outbox, or `forward` its rows."""
+    the outbox, or `forward` its rows; or one of `operators.ACTS`."""
     scripts: tuple[tuple[tuple[str, float], ...], ...] = ()
     """For each task to be submitted: how its attempts end, and after how many seconds."""
     ttl: float | None = None
     delay: float | None = None
     retries: int = 3
     which: int = 0
-    """Which of the tasks known by then, or the first of those; or which schedule."""
+    """Which of the tasks known by then, or the first of those; which schedule; or a limit."""
     key: str | None = None
     """The key of a unique submit."""
     task_type: str = "job"

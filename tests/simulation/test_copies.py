@@ -1,10 +1,13 @@
 """A copy of a live queue has every earlier task, and a worker can finish even a killed copy."""
 
+from collections import Counter
+
 import pytest
 
-from buquet.client.copy import batches, differences, records
+from buquet.client.copy import batches, differences, order, records
 from buquet.core import copies, keys
 from tests.simulation.copies import run_copies
+from tests.simulation.restores import run_restores
 from tests.simulation.witness import Violation
 
 pytestmark = pytest.mark.long
@@ -109,3 +112,36 @@ def test_a_planted_fault_is_found(plant, family, message, monkeypatch):
         return ""
 
     assert any(message in violation(seed) for seed in range(100))  # it may break other rules too
+
+
+@pytest.mark.parametrize(
+    "seeds", [range(8), pytest.param(range(8, 400), marks=pytest.mark.heavy)], ids=str
+)
+def test_backups_and_restores_keep_order_keys_whole_and_in_order(seeds):
+    seen = sum(map(run_restores, seeds), Counter())
+
+    assert seen.keys() >= {"pruned", "restores", "killed copies", "conflicts"}
+
+
+@pytest.mark.parametrize(
+    ("method", "result", "rule"),
+    [
+        ("decide", copies.Verdict.COPY, "turn"),
+        ("_blocker", None, "turn"),
+        ("_make_later_batches_wait", True, "turn"),
+        ("_make_later_batches_wait", False, "conflict"),
+        ("waits_for_uncopied", False, "turn"),
+        ("decide", copies.Verdict.NEWER, "lost"),
+    ],
+)
+def test_a_planted_fault_in_the_order_of_a_copy_is_found(method, result, rule, monkeypatch):
+    monkeypatch.setattr(order.OrderGuard, method, lambda *_: result)
+
+    def broken_rule(seed):
+        try:
+            run_restores(seed)
+        except Violation as error:
+            return str(error).partition(":")[0]
+        return ""
+
+    assert rule in map(broken_rule, range(100))

@@ -154,6 +154,8 @@ def test_tasks_with_an_order_key_are_stored_once_and_run_in_order(seeds: range) 
         seen += outcome.counts
 
     assert seen.keys() >= {"killed workers", "idempotency keys", "expiries behind a blocker"}
+    assert seen.keys() >= {"bulk ends", "bulk copies", "killed operators", "sweeps of blocked keys"}
+    assert seen["turns after a sweeper's death"]
     assert seen.keys() >= {f"turns after {end} tasks" for end in ("failed", "expired", "cancelled")}
 
 

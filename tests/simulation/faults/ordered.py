@@ -1,6 +1,7 @@
 """Planted faults of order keys."""
 
 import math
+from datetime import timedelta
 
 from attrs import evolve
 
@@ -158,4 +159,58 @@ add(
     "an expiry names a blocker that has finished",
     "ledger.dependencies.Dependencies.blocker_of",
     returns(None),
+)
+
+
+# --- operators and sweeps
+
+ACTIONS = "client.change.actions"
+
+add(
+    "bulk",
+    "a sequence is ended from its first task",
+    "core.sequences.last_first",
+    lambda last_first, batch_ids: [group[::-1] for group in last_first(batch_ids)],
+)
+add(
+    "bulk",
+    "a sequence's batches are ended in parallel",
+    "core.sequences.last_first",
+    lambda _, batch_ids: [[each] for each in batch_ids],
+)
+add(
+    "bulk",
+    "a limited cancel takes the first tasks",
+    f"{ACTIONS}.Action._turn",
+    lambda _turn, _action, task_id: sequences.position(task_id),
+)
+add(
+    "resubmit",
+    "a resubmit limits before it sorts",
+    f"{ACTIONS}.Action.select",
+    lambda _select, _action, wanted, search: search(wanted),
+)
+add(
+    "resubmit",
+    "a resubmit starts with the last task",
+    "client.change.resubmit.sequences",
+    altered(sequences, "position", lambda task_id: [-each for each in sequences.position(task_id)]),
+)
+add(
+    "reads",
+    "a sweep reads a blocked key's whole backlog",
+    "sweeper.choosing._may_wait_for_its_turn",
+    returns(False),
+)
+add(
+    "recheck",
+    "a sweep skips the first waiting batch too",
+    "sweeper.choosing.sequences",
+    altered(sequences, "previous_batch_id", lambda batch_id: batch_id),
+)
+add(
+    "takeover",
+    "a sweeper reads the lock only once per interval",
+    "ledger.lock.Lock.time_left",
+    returns(timedelta.max),
 )
