@@ -128,7 +128,7 @@ def test_backups_and_restores_keep_order_keys_whole_and_in_order(seeds):
     [
         ("decide", copies.Verdict.COPY, "turn"),
         ("_blocker", None, "turn"),
-        ("_make_later_batches_wait", True, "turn"),
+        pytest.param("_make_later_batches_wait", True, "turn", marks=pytest.mark.heavy),
         ("_make_later_batches_wait", False, "conflict"),
         ("waits_for_uncopied", False, "turn"),
         ("decide", copies.Verdict.NEWER, "lost"),
