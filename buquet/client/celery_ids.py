@@ -18,7 +18,7 @@ from buquet.core import celery_canvas, celery_states, keys
 from buquet.core.celery_calls import CHORD_JOIN, NOTE_TYPE
 from buquet.core.celery_canvas import Step
 from buquet.core.model import Task, TaskStatus
-from buquet.core.transitions import RESUBMITTED_AS_KEY
+from buquet.core.transitions import copy_id_of
 from buquet.ledger.ledger import Ledger
 
 ID_RESERVED_FOR = timedelta(days=1)
@@ -48,7 +48,7 @@ def read_note(ledger: Ledger, celery_id: str) -> Note:
 
 
 def _latest_copy(ledger: Ledger, task: Task) -> Task:
-    while copy_id := task.history[-1].details.get(RESUBMITTED_AS_KEY):
+    while copy_id := copy_id_of(task):
         copy = by_name.task_or_none(ledger, copy_id)
         if copy is None:
             break

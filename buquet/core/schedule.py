@@ -154,6 +154,8 @@ class Schedule:
     withdrawn: tuple[str, ...] = field(default=(), repr=False)
     """The batch ids of the runs that must still be cancelled, because they were created before the
     schedule last changed."""
+    triggered_id: str | None = field(default=None, repr=False)
+    """The id of the latest task that `trigger` has submitted since the schedule last changed."""
     extra: Mapping[str, Any] = field(factory=dict, repr=False)
     """Stored fields that this version of buquet does not know. They are written back unchanged."""
 
@@ -211,7 +213,14 @@ class Schedule:
         """
         if self.is_removed != other.is_removed:
             return False
-        progress = ("changed_at", "planned_until", "withdrawn", "removal", "unserved_since")
+        progress = (
+            "changed_at",
+            "planned_until",
+            "withdrawn",
+            "removal",
+            "unserved_since",
+            "triggered_id",
+        )
         return self == evolve(other, **{name: getattr(self, name) for name in progress})
 
     @property

@@ -10,11 +10,13 @@ from typing import Any
 from attrs import evolve
 
 from buquet.client.change.actions import action_named
+from buquet.client.change.resubmit import ORIGINAL_TTL
 from buquet.client.change.update import ChangeReport, expired_notice
 from buquet.client.query.selection import Selection
 from buquet.core import texts
 from buquet.core.model import Task, TaskStatus
 from buquet.core.times import parse_duration, rfc3339
+from buquet.core.transitions import copy_id_of
 from buquet.dashboard import filters, widgets
 from buquet.dashboard.counted import Counted, read_tasks
 from buquet.dashboard.markup import Markup, markup, tag
@@ -36,9 +38,12 @@ MODIFIED_TIME_TOLERANCE = timedelta(seconds=1)
 """The allowance for clock differences when a bulk change leaves out the uncounted tasks that
 changed after its confirmation page was shown."""
 
-ARCHIVE_NOTE = "The originals are archived, and link to their copies."
+ARCHIVE_NOTE = (
+    "The originals are archived, and link to their copies. Each copy gets its original's time to "
+    "live, unless you enter a new deadline."
+)
 
-MAX_ERRORS_SHOWN = 20
+MAX_ERRORS_SHOWN = MAX_TASKS_COUNTED
 
 
 class ChangeRequest:
@@ -71,6 +76,8 @@ class ChangeRequest:
         """Whether there may be more matches than the confirmation page has counted."""
         self._expired_count = 0
         """How many overdue tasks the change has expired as a side effect."""
+        self._ordered_count = 0
+        """How many tasks a replay leaves out, since they have an order key."""
         self._selection = self._build_selection(now)
 
     def _build_selection(self, now: datetime) -> Selection:
@@ -105,18 +112,35 @@ class ChangeRequest:
     def _count(self) -> str:
         """Note the tasks to change. Return their number, or a lower bound if there are many."""
         if self._ids:
-            self._counted = Counted.of(read_tasks(self._view.queue, self._ids))
+            found = list(read_tasks(self._view.queue, self._ids))
+            self._counted = Counted.of(filter(self._takes, found))
+            left_out = {task.id for task in found}.difference(self._counted.versions)
+            self._ids = tuple(each for each in self._ids if each not in left_out)
             return texts.count(len(self._ids), "task")
         search = self._view.queue.inspector.tasks(self._selection, MAX_REQUESTS_FOR_COUNT)
-        self._counted = Counted.of(islice(search, MAX_TASKS_COUNTED))
+        self._counted = Counted.of(filter(self._takes, islice(search, MAX_TASKS_COUNTED)))
         number = len(self._counted.versions)
-        self._has_uncounted = number == MAX_TASKS_COUNTED or search.is_truncated
+        self._has_uncounted = (
+            number + self._ordered_count == MAX_TASKS_COUNTED or search.is_truncated
+        )
         return f"{number:,} tasks or more" if self._has_uncounted else texts.count(number, "task")
 
+    def _takes(self, task: Task) -> bool:
+        """Return False for an ordered task in a replay, which would refuse it, and count it."""
+        if self._name == "replay" and task.order_key:
+            self._ordered_count += 1
+            return False
+        return True
+
     def _describe_tasks(self) -> Markup:
+        ordered = texts.count(self._ordered_count, "task has", "tasks have")
+        text = f"{ordered} an order key, and can't be replayed. Use Resubmit for those."
+        return markup(warning(text) if self._ordered_count else None, self._describe_selection())
+
+    def _describe_selection(self) -> Markup | None:
         if self._ids is not None:
-            return tag.p("Tasks: ", ", ".join(map(short_id, self._ids)))
-        named = {name.capitalize(): text for name, text in self._filters.items()}
+            return tag.p("Tasks: ", ", ".join(map(short_id, self._ids))) if self._ids else None
+        named = {name.replace("_", " ").capitalize(): text for name, text in self._filters.items()}
         statuses = ", ".join(sorted(self._selection.statuses))
         listed = widgets.definition_list(named | {"Status": statuses})
         return markup(listed, warning(self._selection.notice))
@@ -140,6 +164,8 @@ class ChangeRequest:
         """
         if not (self._is_from_task_page and self._ids and len(self._ids) == 1):
             return self._apply_in_chunks()
+        if copy_id := self._copy_since_page_was_shown():
+            return Redirect(self._view.link("tasks", copy_id))
         report = self._apply_to(self._ids)
         if report.errors and report.changed:  # some of its dependents were refused
             return self._result_page(report.changed, report.errors)
@@ -147,6 +173,14 @@ class ChangeRequest:
             raise next(iter(report.errors.values()))
         task_id = report.changed[0].id if report.changed else self._ids[0]
         return Redirect(self._view.link("tasks", task_id))
+
+    def _copy_since_page_was_shown(self) -> str | None:
+        """Return the copy that this form has already made, if it is being sent again."""
+        versions = self._counted.versions if self._action.makes_copies else {}
+        for task in read_tasks(self._view.queue, versions):
+            if task.version != versions[task.id]:
+                return copy_id_of(task)
+        return None
 
     def _apply_in_chunks(self) -> Page:
         clock = self._view.queue.store.clock
@@ -185,11 +219,14 @@ class ChangeRequest:
         latest = min(self._asked_at, queue.now()) + MODIFIED_TIME_TOLERANCE
         unchanged = evolve(self._selection, until=min(self._selection.until or latest, latest))
         found = queue.inspector.tasks(unchanged)
-        yield from (task for task in found if task.id not in self._counted.versions)
+        yield from (
+            task for task in found if task.id not in self._counted.versions and self._takes(task)
+        )
 
     def _apply_to(self, ids: Sequence[str]) -> ChangeReport:
         # Archiving an original keeps a repeated request from making a second copy.
-        offered = {**self._deadline, "archive": True, "dependents": self._with_dependents}
+        usual = {"ttl": ORIGINAL_TTL} if self._action.makes_copies else {}
+        offered = {**usual, **self._deadline, "archive": True, "dependents": self._with_dependents}
         options: Any = {name: offered[name] for name in offered if name in self._action.options}
         by = self._view.request.viewer.name
         queue = self._view.queue
@@ -217,6 +254,7 @@ class ChangeRequest:
         running = sum(task.status is TaskStatus.RUNNING for task in changed)
         stopping = f"{texts.count(running, 'task')} still running, and asked to stop."
         items = [tag.li(each) for each in islice(errors.values(), MAX_ERRORS_SHOWN)]
+        list_url = self._view.link("tasks", **self._filters)
         return Page(
             title=f"{texts.count(len(changed), 'task')} {done}",
             body=markup(
@@ -225,13 +263,14 @@ class ChangeRequest:
                 tag.h2(f"{texts.count(len(errors), 'task')} not {done}") if errors else None,
                 widgets.partial_list(items, len(errors)) if errors else None,
                 form,
-                tag.p(self._view.link_to_list("Back to the tasks", **self._filters)),
+                # The script makes this the page's address, so that a reload sends no form.
+                tag.p(tag.a("Back to the tasks", href=list_url, data_on_reload=True)),
             ),
         )
 
 
 def _parse_ttl_option(ttl: str) -> dict[str, timedelta | None]:
-    """Parse the deadline field. If it is empty, the function's own deadline applies."""
+    """Parse the deadline field. If it is empty, no new deadline is chosen."""
     if not ttl:
         return {}
     return {"ttl": None if ttl.lower() == "none" else parse_duration(ttl)}

@@ -29,6 +29,8 @@ logger = logging.getLogger(__name__)
 LOGGED_FORM_FIELDS = ("do", "id", "which", "status", "queue", "type", "only", "name")
 """The form fields that are logged. Search texts are left out, since they may be confidential."""
 
+_READ_ONLY_BADGE = tag.span("read-only", class_="badge archived", title="You can't make changes.")
+
 _VALID_QUEUE_NAME = re.compile(r"[A-Za-z0-9._-]*[A-Za-z0-9_-][A-Za-z0-9._-]*")
 
 _STATUS_BY_ERROR: Mapping[type[BuquetError], HTTPStatus] = {
@@ -106,6 +108,7 @@ class Pages:
             tag.a("Queues", href=view.request.link()) if len(self._queues) > 1 else None,
             tag.strong(view.name),
             links,
+            None if view.request.viewer.may_change else _READ_ONLY_BADGE,
             aria_label="Dashboard",
         )
 

@@ -55,6 +55,11 @@ addEventListener("submit", (event) => {
   else sentAt = event.timeStamp;
 });
 
+// Reloading the result of a change would send its form again.
+
+const instead = document.querySelector(".buquet [data-on-reload]");
+if (instead) history.replaceState(null, "", instead.href);
+
 // On a phone, the filters would push the tasks off the screen.
 
 if (matchMedia("(max-width: 45rem)").matches) {

@@ -368,7 +368,10 @@ FILTER_EXAMPLES: dict[str, Any] = {
 }
 
 
-@pytest.mark.parametrize("name", sorted(fields_dict(Selector).keys() - {"task_ids", "limit"}))
+NOT_IN_FILTERS = {"task_ids", "limit", "order_key"}
+
+
+@pytest.mark.parametrize("name", sorted(fields_dict(Selector).keys() - NOT_IN_FILTERS))
 def test_every_filter_option_is_passed_to_the_queue(name: str) -> None:
     now = FakeClock().now()
 
@@ -380,3 +383,17 @@ def test_every_filter_option_is_passed_to_the_queue(name: str) -> None:
 
 def test_limit_and_empty_lists_are_not_filters() -> None:
     assert not Selector(limit=5, statuses=[], arguments=[]).has_filters
+
+
+def test_order_key_selects_the_tasks_of_one_key(queue, cli):
+    ids = [task.id for task in queue.submit_many([("mail", None, {"order_key": "ann"})] * 40)]
+    queue.submit("mail", order_key="bob")
+    queue.cancel(ids[3])
+
+    listed = cli("list", "--order-key", "ann", "--fields", "id").stdout.split()
+
+    assert listed[0] == ids[3]
+    assert sorted(listed) == sorted(ids)
+    assert "list --order-key ann" in cli("status", ids[0][:8]).stderr
+    assert "39 tasks cancelled" in cli("cancel", "--type", "mail", "--order-key", "ann").stdout
+    assert [task.order_key for task in queue.list("pending")] == ["bob"]

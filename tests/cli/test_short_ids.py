@@ -35,7 +35,7 @@ def test_the_short_id_of_an_ordered_task_is_accepted(cli: Cli, queue: Queue) -> 
 
     for task in tasks:
         assert cli("status", short_id(task.id)).stdout.startswith(f"id: {task.id}\n")
-    assert "Type more digits" in cli("cancel", tasks[-1].id[:8]).stderr
+    assert "Add the last 4 digits" in cli("cancel", tasks[-1].id[:8]).stderr
 
 
 @pytest.mark.long

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import re
 from collections.abc import Iterable
 from html.parser import HTMLParser
 from typing import TYPE_CHECKING, Any
@@ -135,3 +136,9 @@ def open_page(queue: Queue, path: str) -> Answer:
 
 def ids_on(page: Answer) -> list[str]:
     return [each["value"] for each in page.elements("input") if each.get("name") == "id"]
+
+
+def fields(page: Answer) -> list[tuple[str, str]]:
+    """What the last form of a page sends when its button is pressed."""
+    form = page.html.rpartition("<form")[2]
+    return re.findall(r'name="(\w+)" value="([^"]*)"', form)

@@ -125,7 +125,7 @@ def test_search_for_rare_tasks_stops_at_its_budget_and_says_so(
     assert "No tasks match" not in page.text
 
 
-def test_the_page_of_a_task_costs_two_reads(
+def test_the_page_of_a_task_costs_two_reads_and_one_for_pauses(
     browser: Browser, queue: Queue, store: FaultyStore
 ) -> None:
     waits, runs = queue.submit("mail"), queue.submit("mail")
@@ -133,9 +133,9 @@ def test_the_page_of_a_task_costs_two_reads(
     write_heartbeat(queue, running=(runs.id,))
     spent(store)
 
-    for task in (waits, runs):
+    for task, reads in ((waits, 3), (runs, 2)):
         browser.open(f"/queue/tasks/{task.id}")
-        assert spent(store) == {"get": 2}
+        assert spent(store) == {"get": reads}
 
 
 def test_unauthorized_requests_make_no_store_requests(queue: Queue, store: FaultyStore) -> None:
@@ -145,3 +145,15 @@ def test_unauthorized_requests_make_no_store_requests(queue: Queue, store: Fault
     stranger.open("/queue")
 
     assert not spent(store)
+
+
+def test_list_of_an_order_key_reads_only_that_keys_batches(browser, queue, store):
+    ordered = queue.submit("mail", order_key="ann")
+    for _ in range(30):
+        queue.submit("mail")
+    spent(store)
+
+    page = browser.open("/queue/tasks?order_key=ann")
+
+    assert ordered.id in page.html
+    assert spent(store).total() <= 3

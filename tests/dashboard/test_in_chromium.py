@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from contextlib import ExitStack
 from datetime import timedelta
 from threading import Event
 from typing import TYPE_CHECKING
@@ -10,15 +11,17 @@ from typing import TYPE_CHECKING
 import pytest
 from attrs import frozen
 
-from buquet import Queue, StoreUnavailable
+from buquet import Queue, StoreUnavailable, connect
 from buquet.core.records import Progress
 from buquet.dashboard import Dashboard
 from buquet.store import MemoryStore
 from buquet.testing import FakeClock, FaultyStore
 from tests.dashboard.browser import TOKEN
+from tests.dashboard.bulk_actions import check_bulk_actions
 from tests.dashboard.failures import fail_tasks
 from tests.dashboard.serving import serving
 from tests.support.chromium import Chromium
+from tests.support.postgres import postgres_server
 from tests.support.values import HOSTILE_TEXT
 from tests.support.workers import claim_task, write_heartbeat
 
@@ -301,3 +304,22 @@ def test_a_header_links_to_its_tasks_and_stays_text(site: Site, queue: Queue) ->
     listed = "return [...document.querySelectorAll('input[name=id]')].map(box => box.value)"
     assert site.window.run(listed) == [own.id]
     assert site.window.run("return document.querySelector('i')") is None
+
+
+@pytest.mark.parametrize(
+    "kind",
+    ["sqlite", *(pytest.param(kind, marks=pytest.mark.heavy) for kind in ("seaweed", "postgres"))],
+)
+def test_bulk_action_accounts_for_each_task_and_a_reload_changes_nothing(kind, request, window):
+    with ExitStack() as stack:
+        if kind == "postgres":
+            queue = stack.enter_context(
+                connect(stack.enter_context(postgres_server()).create_database())
+            )
+        else:
+            queue = Queue(request.getfixturevalue(f"{kind}_store"))
+        url = stack.enter_context(serving(Dashboard(queue, token=TOKEN, is_local=True)))
+        window.set_screen(1280)
+        window.open(f"{url}/?token={TOKEN}")
+
+        check_bulk_actions(window, queue, f"{url}/queue/tasks")

@@ -12,7 +12,7 @@ from buquet import Queue
 from buquet.dashboard import Dashboard, changes, tasks
 from buquet.dashboard.tasks import TASKS_PER_PAGE
 from buquet.testing import FakeClock
-from tests.dashboard.browser import TOKEN, Answer, Browser
+from tests.dashboard.browser import TOKEN, Answer, Browser, fields
 from tests.dashboard.failures import fail_tasks
 from tests.support.workers import claim_task
 
@@ -20,12 +20,6 @@ from tests.support.workers import claim_task
 def shown(page: Answer) -> list[str]:
     """The ids of the tasks in a list."""
     return [each["value"] for each in page.elements("input") if each.get("name") == "id"]
-
-
-def fields(page: Answer) -> list[tuple[str, str]]:
-    """What the last form of a page sends when its button is pressed."""
-    form = page.html.rpartition("<form")[2]
-    return re.findall(r'name="(\w+)" value="([^"]*)"', form)
 
 
 def test_tasks_are_found_by_each_filter(browser: Browser, queue: Queue, clock: FakeClock) -> None:

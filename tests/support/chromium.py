@@ -62,6 +62,10 @@ class Chromium:
     def back(self) -> None:
         self._ask("POST", "/back")
 
+    def reload(self) -> None:
+        """Reload the page. If it is the answer to a form, that sends the form again."""
+        self._ask("POST", "/refresh")
+
     def click(self, name: str) -> None:
         """Click the first button, link or label of this name, and wait for the page it leads to."""
         found = self._find(name)

@@ -64,7 +64,7 @@ def _show_reports(reports: dict[str, TypeReport]) -> None:
 
 def _report_on_matches(session: Session, queue: Queue, selector: Selector) -> dict[str, TypeReport]:
     now = queue.now()
-    wanted = selection.select(session, queue, selector.filters(now) | {"limit": selector.limit})
+    wanted = selector.select(session, queue, selector.filters(now) | {"limit": selector.limit})
     batches, requests = queue.inspector.estimate_list(wanted)
     show.announce_long_read(
         queue.store, batches, requests, is_upper_bound=selector.limit is not None

@@ -351,7 +351,7 @@ def list_tasks(
             raise typer.Exit(code)
         limit = DEFAULT_LIST_LIMIT if selector.limit is None else selector.limit
         most = None if everything else limit
-        wanted = selection.select(session, queue, selector.filters(queue.now()))
+        wanted = selector.select(session, queue, selector.filters(queue.now()))
         # Running tasks seldom fill a page, and to rule out others takes a walk over all keys.
         only_running = Selector(statuses=[TaskStatus.RUNNING], queue_name=selector.queue_name)
         is_quick = not everything and selector == only_running

@@ -2,6 +2,7 @@
 
 import json
 import logging
+from contextlib import ExitStack
 from datetime import UTC, datetime
 from decimal import Decimal
 from uuid import UUID, uuid4
@@ -10,7 +11,7 @@ import pytest
 from celery import chord, group
 from celery.exceptions import ChordError, TaskRevokedError
 
-from buquet import Queue
+from buquet import Queue, connect
 from buquet.core import keys, texts
 from buquet.core.celery_calls import CHORD_JOIN
 from buquet.dashboard import Dashboard, budget
@@ -24,6 +25,7 @@ from tests.contrib.celery.apps import (
 )
 from tests.dashboard.browser import TOKEN, open_page
 from tests.dashboard.serving import serving
+from tests.support.postgres import postgres_server
 
 PICKLE = {"task_serializer": "pickle", "accept_content": ["pickle", "json"]}
 
@@ -499,3 +501,36 @@ def test_ids_lead_to_calls_groups_and_chords_in_chromium(app, window):
             window.click(link)
             assert f"Call {link}" in window.text
             assert "hunter2" not in html + window.text
+
+
+def test_last_run_of_a_triggered_entry_is_its_call(make_app):
+    app = make_app(beat_schedule={"nightly": {"task": "fail", "schedule": 86400}})
+    declare_tasks(app)
+    app.worker.run(burst=True)
+
+    app.queue.schedules.trigger("nightly")
+    app.worker.drain()
+
+    [call] = app.queue.list("failed")
+    assert call.id in open_page(queue_without_app(app), "/schedules").html
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize("kind", ["seaweed", "postgres"])
+def test_searches_for_ids_work_on_each_server(make_app, request, kind):
+    with ExitStack() as stack:
+        if kind == "postgres":
+            queue = connect(stack.enter_context(postgres_server()).create_database())
+        else:
+            queue = Queue(request.getfixturevalue("seaweed_store"))
+        app = make_app(stack.enter_context(queue))
+        tasks = declare_tasks(app)
+        later = tasks.echo.s(60).set(countdown=3600)
+        chain = (later.clone() | tasks.add.s("x" * 100_000)).delay()
+        parts = group(tasks.echo.s(1), later.clone()).delay()
+        failed = chord([tasks.echo.s(1), tasks.fail.s()], tasks.total.s()).delay()
+        app.worker.drain()
+
+        assert "Waits for pending echo(60)" in page_of(app, chain.id).text
+        assert "1 of 2 completed" in page_of(app, parts.id).text
+        assert "ChordError" in page_of(app, failed.parent.id).text

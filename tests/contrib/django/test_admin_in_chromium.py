@@ -10,6 +10,7 @@ import pytest
 
 from buquet import Queue, connect
 from tests.contrib.example_apps import running
+from tests.dashboard.bulk_actions import check_bulk_actions
 from tests.docs.reading import ROOT, blocks
 from tests.support.chromium import Chromium
 
@@ -86,6 +87,17 @@ def test_user_with_change_permission_changes_tasks_in_admin(
         assert ("Changed since" in window.text) == (width > 600)  # a phone has the filters folded
 
 
+def test_bulk_action_accounts_for_each_task_and_a_reload_changes_nothing(
+    site: tuple[str, Queue], window: Chromium
+) -> None:
+    url, queue = site
+    log_in(window, url, "ann")
+
+    check_bulk_actions(window, queue, f"{url}buquet/task/default/tasks")
+
+    queue.archive_many(task_type="bulk")
+
+
 def test_view_only_user_sees_no_action_buttons(site: tuple[str, Queue], window: Chromium) -> None:
     url, queue = site
     task = queue.submit("report")
@@ -94,6 +106,7 @@ def test_view_only_user_sees_no_action_buttons(site: tuple[str, Queue], window: 
     for page in ("", "/tasks", f"/tasks/{task.id}", "/schedules"):
         window.open(f"{url}buquet/task/default{page}")
         assert "report" in window.text or page == "/schedules"
+        assert "read-only" in window.text
         assert not window.run("return document.querySelector('.buquet form[method=post]')")
 
 
