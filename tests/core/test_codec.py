@@ -179,7 +179,7 @@ def round_trip(batch: Batch) -> Batch:
 @example([10**MAX_INTEGER_DIGITS - 1, -(10**MAX_INTEGER_DIGITS) + 1])
 @example([-0.0, 5e-324, 1.7976931348623157e308, 0.1, 1e22, 1.0, 1, True])
 def test_any_json_comes_back_equal_and_of_the_same_types(value: Any) -> None:
-    payload.size(value, "input")
+    payload.check(value, "input")
 
     back = round_trip(make_batch(make_task(input=value)))
 
@@ -204,7 +204,7 @@ class Level(IntEnum):
     ],
 )
 def test_list_dict_and_number_variants_decode_as_plain_types(value: Any, expected: Any) -> None:
-    payload.size(value, "input")
+    payload.check(value, "input")
 
     assert same(round_trip(make_batch(make_task(input=value))).tasks[0].input, expected)
 
@@ -226,7 +226,7 @@ def test_a_copy_of_a_payload_shares_nothing_with_it() -> None:
 
 
 def test_the_size_of_a_payload_is_its_size_as_json() -> None:
-    assert payload.size({"é": [1, 2.5, None]}, "input") == len('{"é":[1,2.5,null]}'.encode())
+    assert payload.check({"é": [1, 2.5, None]}, "input").size == len('{"é":[1,2.5,null]}'.encode())
 
 
 def endless() -> Any:
@@ -267,7 +267,7 @@ def endless() -> Any:
 )  # fmt: skip
 def test_non_json_value_is_rejected_with_its_path(value: Any, path: str, reason: str) -> None:
     with pytest.raises(InvalidPayload) as refused:
-        payload.size(value, "input")
+        payload.check(value, "input")
 
     assert refused.value.path == path
     assert reason in refused.value.reason
@@ -277,7 +277,7 @@ def test_non_json_value_is_rejected_with_its_path(value: Any, path: str, reason:
 
 def test_the_deepest_payload_allowed_comes_back() -> None:
     value = nested(MAX_DEPTH)
-    payload.size(value, "input")
+    payload.check(value, "input")
 
     assert round_trip(make_batch(make_task(input=value))).tasks[0].input == value
 
@@ -286,10 +286,10 @@ def test_the_deepest_payload_allowed_comes_back() -> None:
 @pytest.mark.long
 def test_a_payload_may_be_as_large_as_the_limit_and_no_larger() -> None:
     quotes = 2
-    assert payload.size("a" * (MAX_PAYLOAD_BYTES - quotes), "input") == MAX_PAYLOAD_BYTES
+    assert payload.check("a" * (MAX_PAYLOAD_BYTES - quotes), "input").size == MAX_PAYLOAD_BYTES
 
     with pytest.raises(PayloadTooLarge) as refused:
-        payload.size("é" * (MAX_PAYLOAD_BYTES // 2), "input")
+        payload.check("é" * (MAX_PAYLOAD_BYTES // 2), "input")
 
     assert (refused.value.size, refused.value.limit) == (MAX_PAYLOAD_BYTES + 2, MAX_PAYLOAD_BYTES)
     assert refused.value.path == "input"
