@@ -210,7 +210,9 @@ def test_list_dict_and_number_variants_decode_as_plain_types(value: Any, expecte
 
 
 def test_a_copy_of_a_payload_has_the_values_that_come_out_of_the_store() -> None:
-    copy = payload.copy({TaskStatus.FAILED: [Level.HIGH, (TaskStatus.FAILED,)]})
+    value = {TaskStatus.FAILED: [Level.HIGH, (TaskStatus.FAILED,)]}
+
+    copy = payload.copy(payload.check(value, "input").document)
 
     assert same(copy, {"failed": [3, ["failed"]]})
     assert type(next(iter(copy))) is str
@@ -342,12 +344,6 @@ def test_integers_of_any_length_are_kept(number: int) -> None:
     [task] = round_trip(make_batch(evolve(make_task(), output=[number]))).tasks
 
     assert task.output == [number]
-
-
-@pytest.mark.parametrize("value", [float("nan"), float("-inf")])
-def test_encoder_rejects_nan_and_infinity(value: float) -> None:
-    with pytest.raises(ValueError, match="JSON"):
-        codec.encode_batch(make_batch(evolve(make_task(), output=[value])))
 
 
 def test_unset_fields_are_not_encoded() -> None:

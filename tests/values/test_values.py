@@ -16,6 +16,7 @@ from typing_extensions import TypeAliasType
 
 from buquet import InvalidPayload, LossyValueWarning, PayloadTooLarge
 from buquet.core import payload
+from buquet.values.encode import encode
 from tests.values.shop import (
     BERLIN,
     DAY,
@@ -324,7 +325,8 @@ def test_a_value_is_refused_as_soon_as_it_is_too_large(tasks, monkeypatch):
     with pytest.raises(PayloadTooLarge) as refusal:
         echo(tasks, list[Line]).submit([*(Line(PRICE) for _ in range(40)), object()])
 
-    assert refusal.value.size < 1010
+    line_size = len(payload.dumps(encode(Line(PRICE), "line")))
+    assert 1000 < refusal.value.size <= 1000 + line_size
 
 
 def test_union_in_a_model_uses_the_aliases_of_the_member_that_fits(tasks):

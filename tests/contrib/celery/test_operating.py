@@ -125,7 +125,9 @@ def test_arg_warns_of_positional_arguments_without_names(app_in_file, cli):
 # --- ids
 
 
-@pytest.mark.parametrize("celery_id", [None, "report/7", "1234", uuid4().hex])
+@pytest.mark.parametrize(
+    "celery_id", [None, "report/7", "1234", "2a1563bc52704008b5faadcfdf8e3526"]
+)
 def test_commands_take_the_id_of_a_call(app_in_file, cli, celery_id):
     result = declare_report(app_in_file).apply_async([30], task_id=celery_id)
 
