@@ -7,14 +7,15 @@ holds whatever else belongs to the id but fits in no task, such as a saved group
 
 from __future__ import annotations
 
-from datetime import datetime, timedelta
+from collections.abc import Mapping
+from datetime import timedelta
 from typing import NamedTuple
 
 from buquet.client import by_name
 from buquet.client.by_name import Note
 from buquet.client.submit.unique import CELERY_SCOPE
 from buquet.concurrency.fan_out import act_on_each
-from buquet.core import celery_canvas, celery_states, keys
+from buquet.core import celery_calls, celery_canvas, celery_states, keys
 from buquet.core.celery_calls import CHORD_JOIN, NOTE_TYPE
 from buquet.core.celery_canvas import Step
 from buquet.core.model import Task, TaskStatus
@@ -74,6 +75,18 @@ def latest_join(ledger: Ledger, join: Task) -> Task:
         join = successor
 
 
+def continuation(ledger: Ledger, task: Task) -> Task | None:
+    """Return the unfinished task that has taken over from a call that has passed its id on."""
+    celery_id = celery_calls.id_of(task) or task.id
+    latest = latest_join(ledger, task) if celery_calls.is_join(task) else None
+    latest = latest or read(ledger, celery_id).task
+    if latest and celery_states.is_continued(latest) and not celery_calls.is_join(task):
+        # If a chord has replaced it, the rest of its chain is a part of that chord's body.
+        ids = [celery_id, *(step.id for step in celery_canvas.awaited_steps(latest))]
+        latest = read_join(ledger, celery_canvas.join_id_for(ids[-1]))
+    return latest if latest and not latest.status.is_final else None
+
+
 def revoke_later_steps(ledger: Ledger, task: Task) -> None:
     """Mark the steps that a cancelled or expired call will never send as revoked.
 
@@ -84,17 +97,28 @@ def revoke_later_steps(ledger: Ledger, task: Task) -> None:
     def revoke(step: Step) -> None:
         _note_revocation(ledger, step.id, reason, {"task": step.name})
 
-    steps = [step for step in celery_canvas.later_steps(task) if step.id and not step.is_callback]
-    list(act_on_each(revoke, steps, name="revoke"))
+    list(act_on_each(revoke, celery_canvas.awaited_steps(task), name="revoke"))
 
 
-def revoke_unsent(ledger: Ledger, celery_id: str, task_name: str, due_at: datetime) -> Task | None:
-    """Keep a step from being sent. Return its task if it has been sent meanwhile."""
-    until = max(ledger.now(), due_at) + ID_RESERVED_FOR
-    fields = {"task": task_name, "revoked_until": until.timestamp()}
-    _note_revocation(ledger, celery_id, "revoked", fields)
-    task = read(ledger, celery_id).task
-    return None if task is None or celery_states.is_continued(task) else task
+def revoke_unsent(ledger: Ledger, name_by_id: Mapping[str, str], sender: Task) -> dict[str, Task]:
+    """Keep some steps that `sender` leads to from being sent, and the steps after them too.
+
+    Return the tasks of those that have been sent meanwhile, by their ids in Celery.
+    """
+    until = (max(ledger.now(), sender.available_at) + ID_RESERVED_FOR).timestamp()
+    sent: dict[str, Task] = {}
+
+    def revoke(celery_id: str, name: str) -> None:
+        _note_revocation(ledger, celery_id, "revoked", {"task": name, "revoked_until": until})
+
+    for celery_id, name in name_by_id.items():
+        revoke(celery_id, name)
+        task = read(ledger, celery_id).task
+        if task and not celery_states.is_continued(task):
+            sent[celery_id] = task
+    later = celery_canvas.steps_after(sender, name_by_id.keys() - sent.keys())
+    list(act_on_each(lambda step: revoke(step.id, step.name), later, name="revoke"))
+    return sent
 
 
 def _note_revocation(ledger: Ledger, celery_id: str, reason: str, fields: Note) -> None:

@@ -6,7 +6,7 @@ step sent, and becomes a task.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from attrs import field, frozen
@@ -18,6 +18,9 @@ from buquet.core.model import Task
 
 _REPR_OPTIONS = ("argsrepr", "kwargsrepr")
 _MAX_NESTING = 50
+
+_Path = tuple[tuple[int, bool], ...]
+"""A step's position at each level of a canvas, and whether that level runs in order."""
 
 
 @frozen
@@ -33,6 +36,7 @@ class Step:
     """Its position in each group that has the step's result."""
     is_callback: bool
     """Whether it is a `link` or a `link_error`, whose state Celery leaves alone after a failure."""
+    path: _Path
 
     def __str__(self) -> str:
         args = self._reprs.get("argsrepr", self._signature.get("args"))
@@ -111,8 +115,30 @@ def later_steps(task: Task) -> list[Step]:
     """Return the steps that follow a call, in order. For a chord's join, that includes the body."""
     request = _request_of(task)
     walk = _Walk({}, {}, is_callback=False, depth=0)
-    body = walk.steps(_join_arguments(task)[1]) if is_join(task) else ()
-    return [*body, *walk.following(request, "callbacks", "errbacks")]
+    body = walk.at(0).steps(_join_arguments(task)[1]) if is_join(task) else ()
+    return [*body, *walk.at(1).following(request, "callbacks", "errbacks")]
+
+
+def awaited_steps(task: Task) -> list[Step]:
+    """Return the later steps whose results the app may wait for."""
+    return [step for step in later_steps(task) if step.id and not step.is_callback]
+
+
+def steps_after(task: Task, step_ids: Collection[str]) -> list[Step]:
+    """Return those of a call's awaited steps that can only run after one of the given steps."""
+
+    def turns(step: Step) -> list[tuple[_Path, int]]:
+        levels = enumerate(step.path)
+        return [(step.path[:depth], turn) for depth, (turn, in_order) in levels if in_order]
+
+    steps = awaited_steps(task)
+    first: dict[_Path, int] = {}
+    for step in steps:
+        for level, turn in turns(step) if step.id in step_ids else ():
+            first.setdefault(level, turn)
+    return [
+        step for step in steps if any(turn > first.get(level, turn) for level, turn in turns(step))
+    ]
 
 
 class _Walk(NamedTuple):
@@ -122,11 +148,16 @@ class _Walk(NamedTuple):
     place_by_group: Mapping[str, int]
     is_callback: bool
     depth: int
+    path: _Path = ()
+
+    def at(self, position: int, *, in_order: bool = True) -> _Walk:
+        """Return the walk of one member of a chain, or of a group."""
+        return self._replace(path=(*self.path, (position, in_order)))
 
     def following(self, fields: Mapping[str, Any], *callback_names: str) -> Iterator[Step]:
         """Yield the steps that a request, or the options of a signature, name."""
-        for signature in reversed(as_list(fields.get("chain"))):
-            yield from self.steps(signature)
+        for number, signature in enumerate(reversed(as_list(fields.get("chain")))):
+            yield from self.at(number).steps(signature)
         for name in callback_names:
             given = fields.get(name)
             for signature in as_list(given) or [given]:
@@ -143,8 +174,9 @@ class _Walk(NamedTuple):
             place_by_group={**self.place_by_group, **_place(options.get("group_id"), options)},
             depth=self.depth + 1,
         )
-        yield from inner._own_steps(signature, str(options.get("task_id") or ""))  # noqa: SLF001
-        after = self._replace(place_by_group={}, depth=self.depth + 1)
+        celery_id = str(options.get("task_id") or "")
+        yield from inner.at(0)._own_steps(signature, celery_id)  # noqa: SLF001
+        after = self.at(1)._replace(place_by_group={}, depth=self.depth + 1)
         yield from after.following(options, "link", "link_error")
 
     def _own_steps(self, signature: dict[str, Any], celery_id: str) -> Iterator[Step]:
@@ -154,22 +186,31 @@ class _Walk(NamedTuple):
         match signature.get("subtask_type"):
             case "chain":
                 for number, task in enumerate(tasks, 1):
-                    yield from (self if number == len(tasks) else earlier).steps(task)
+                    yield from (self if number == len(tasks) else earlier).at(number).steps(task)
             case "group":
                 for number, task in enumerate(tasks):
                     places = {**self.place_by_group, celery_id: number}
-                    yield from self._replace(place_by_group=places).steps(task)
+                    part = self.at(number, in_order=False)
+                    yield from part._replace(place_by_group=places).steps(task)
             case "chord":
                 header = members.get("header")
-                for task in as_list(header) or [header]:
-                    yield from earlier.steps(task)
-                yield from self.steps(members.get("body"))
+                for number, task in enumerate(as_list(header) or [header]):
+                    yield from earlier.at(0).at(number, in_order=False).steps(task)
+                yield from self.at(1).steps(members.get("body"))
             case _:
                 name = str(signature.get("task"))
                 # Celery's own tasks, such as `celery.starmap`, take signatures as arguments.
                 is_opaque = name.startswith(CELERY_PREFIX)
                 reprs = {"argsrepr": "…", "kwargsrepr": "{}"} if is_opaque else self.reprs
-                yield Step(celery_id, name, signature, reprs, self.place_by_group, self.is_callback)
+                yield Step(
+                    celery_id,
+                    name,
+                    signature,
+                    reprs,
+                    self.place_by_group,
+                    self.is_callback,
+                    self.path,
+                )
 
 
 def parts_of_join(join: Task) -> list[Part]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from http import HTTPStatus
 
 from buquet.client import hints
@@ -67,7 +68,15 @@ def _link(view: View, celery_id: str, text: object) -> Markup:
 
 def _group_page(view: View, group: Group) -> Page:
     fields = {"Status": badge(group.status), "Celery id": tag.code(group.id)}
-    return Page(title="Group", body=markup(definition_list(fields), parts_section(view, group)))
+    is_open = any(status and not status.is_final for status in group.counts)
+    hint = _cancel_hint(group.id) if is_open else None
+    body = markup(definition_list(fields), hint, parts_section(view, group))
+    return Page(title="Group", body=body)
+
+
+def _cancel_hint(celery_id: str) -> Markup:
+    command = tag.code(f"{hints.program()} cancel {shlex.quote(celery_id)}")
+    return tag.p("To cancel it, run ", command, ".", class_="note")
 
 
 def _unsent_call_page(view: View, call: Call) -> Page:
@@ -86,6 +95,7 @@ def _unsent_call_page(view: View, call: Call) -> Page:
         body=markup(
             tag.p("This call hasn't been sent yet." if is_waiting else "This call has no task."),
             definition_list(fields),
+            _cancel_hint(call.id) if is_waiting else None,
             markup(tag.h2("Error"), error) if call.error else None,
             markup(tag.h2("Call"), preformatted(str(call.step))) if call.step else None,
             note("It also gets the earlier step's result, unless it is immutable.")
@@ -164,7 +174,11 @@ def chord_section(view: View, join: Task, chord: Group) -> Markup:
     """Return a chord's parts, and a link to its latest join if that is another task."""
     latest = chord.own_task if chord.own_task and chord.own_task.id != join.id else None
     link = tag.p("The chord continues in ", _task_line(view, latest)) if latest else None
-    return markup(link, parts_section(view, chord))
+    is_stopping = join.cancel_requested and not (latest or join.status.is_final)
+    is_late = join.cancel_requested and not latest and join.outcome is TaskStatus.COMPLETED
+    text = "The cancel may have come too late to stop the chord's body."
+    late = widgets.warning(text) if is_stopping or is_late else None
+    return markup(link, late, parts_section(view, chord))
 
 
 def later_steps_section(view: View, task: Task) -> Markup | None:

@@ -36,6 +36,7 @@ from buquet.client.change.update import CancelReport, ChangeReport, expired_noti
 from buquet.client.query.celery_lookup import Call, Group
 from buquet.client.queue import Queue
 from buquet.core import keys, texts
+from buquet.core.celery_calls import is_join
 from buquet.core.model import Task, TaskStatus
 from buquet.core.transitions import MAX_REASON_CHARS
 from buquet.errors import BuquetError, InvalidOptions, StoreError, SubmitUnclear
@@ -262,9 +263,11 @@ class _BulkCommand:
                 continue
             calls = each.parts if isinstance(each, Group) else [each]
             others = [call for call in calls if not _is_unsent(call)]
-            for call in filter(_is_unsent, calls):
-                if sent := None if self.is_dry_run else queue.inspector.revoke_unsent(call):
-                    left.append(sent.id)
+            unsent = list(filter(_is_unsent, calls))
+            sent = {} if self.is_dry_run else queue.inspector.revoke_unsent(unsent)
+            for call in unsent:
+                if call.id in sent:
+                    left.append(sent[call.id].id)
                     continue
                 number += 1
                 done = "would be" if self.is_dry_run else "is"
@@ -331,7 +334,8 @@ class _BulkCommand:
         if self.action == "cancel" and not self.is_dry_run:
             for task in tasks:
                 if task.status is TaskStatus.RUNNING:
-                    show.note(f"{task.id} is running: its handler was asked to stop.")
+                    late = " It may be too late to stop the chord's body." if is_join(task) else ""
+                    show.note(f"{task.id} is running: its handler was asked to stop.{late}")
         lists.show_list(tasks, queue.now(), lists.Layout.JSON if as_json else None)
 
     def print_summary(self, outcome: _JsonReport) -> None:

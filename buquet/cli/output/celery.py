@@ -49,6 +49,9 @@ def show_parts(group: Group) -> None:
     parts = group.parts_by_urgency()[: MAX_PARTS_SHOWN if show.terminal() else None]
     for part in parts:
         text = truncate(clean(part.text), MAX_LINE_CHARACTERS)
+        if sender := part.sender:
+            earlier = truncate(clean(summary(sender)), MAX_LINE_CHARACTERS)
+            text += f" after {sender.outcome or sender.status} {earlier}"
         error = f"  {truncate(clean(part.error), MAX_LINE_CHARACTERS)}" if part.error else ""
         show.say(Text.assemble(f"- {clean(part.id)}  ", _status(part), f"  {text}{error}"))
     if left := group.total - len(parts):

@@ -11,6 +11,7 @@ from typing import Any, Unpack
 
 from attrs import Factory, evolve, frozen
 
+from buquet.client.change.cancel import Cancel
 from buquet.client.change.replay import Replay
 from buquet.client.change.resubmit import require_ended
 from buquet.client.change.update import BulkChange, dependency_levels, packed_dependencies
@@ -184,6 +185,7 @@ def bulk_change(
 ) -> BulkChange:
     """Build the `BulkChange` that applies the action `name` with these options."""
     action = action_named(name, options)
-    change_class = Replay if name == "replay" else BulkChange
+    classes: dict[str, type[BulkChange]] = {"replay": Replay, "cancel": Cancel}
+    change_class = classes.get(name, BulkChange)
     transition = partial(action.transition, **options)
     return change_class(ledger, transition, by, action.wakes_workers, is_dry, action.ends_tasks)

@@ -12,6 +12,7 @@ from celery import chord, group
 from celery.exceptions import ChordError, TaskRevokedError
 
 from buquet import Queue, connect
+from buquet.contrib.celery import chords
 from buquet.core import keys, texts
 from buquet.core.celery_calls import CHORD_JOIN
 from buquet.dashboard import Dashboard, budget
@@ -181,11 +182,26 @@ def test_cancelling_an_unsent_step_leaves_the_earlier_steps(app_in_file, cli):
 
     cli("cancel", result.parent.id, "--dry-run")
     assert result.parent.state == "PENDING"
+    assert f"cancel {result.parent.id}" in page_of(app_in_file, result.parent.id).text
     assert cli("cancel", result.parent.id).exit_code == 0
+    assert app_in_file.AsyncResult(result.id).state == "REVOKED"
+    assert "cancelled (not sent)" in cli("status", result.id).stdout
     app_in_file.worker.drain()
 
     assert tasks.calls == [("echo", 1)]
     assert (result.parent.state, result.state) == ("REVOKED", "REVOKED")
+
+
+@pytest.mark.parametrize("is_whole", [False, True])
+def test_cancelling_unsent_parts_revokes_only_what_follows_them(app_in_file, cli, is_whole):
+    echo = declare_tasks(app_in_file).echo
+    a, b, c, d, e = (echo.si(name).set(task_id=f"step-{name}") for name in "abcde")
+    (echo.si(0) | a | chord([b, c], d) | e).delay()
+
+    cli("cancel", "step-b", *(["step-c"] if is_whole else []))
+
+    revoked = [name for name in "abcde" if app_in_file.AsyncResult(f"step-{name}").ready()]
+    assert "".join(revoked) == ("bcde" if is_whole else "bde")
 
 
 def test_wait_follows_a_chain_to_its_last_step(app_in_file, cli, monkeypatch):
@@ -215,7 +231,10 @@ def test_group_counts_its_parts_and_is_cancelled_by_its_id(make_app, sqlite_queu
     text = page_of(app, result.id).text
     assert "1 of 4 completed, 1 failed" in text
     assert "waiting add(9) after pending echo(5)" in text
-    assert "parts: 1 of 4 completed, 1 failed" in cli("status", result.id).stdout
+    assert f"cancel {result.id}" in text
+    printed = cli("status", result.id).stdout
+    assert "parts: 1 of 4 completed, 1 failed" in printed
+    assert "add(9) after pending echo(5)" in printed
     assert cli("cancel", result.id).exit_code == 0
     assert [each.state for each in result] == ["SUCCESS", "FAILURE", "REVOKED", "REVOKED"]
 
@@ -293,6 +312,79 @@ def test_chord_is_revoked_whoever_cancels_its_join(app_with_each_backend, has_ap
 
     with pytest.raises(TaskRevokedError):
         app.AsyncResult(result.id).get(timeout=0.01)
+
+
+@pytest.mark.parametrize("countdown", [0, 60], ids=["sends the body", "hands over"])
+@pytest.mark.parametrize("is_after_check", [False, True])
+def test_cancel_of_a_running_join_holds(app, monkeypatch, countdown, is_after_check):
+    tasks = declare_tasks(app)
+    result = chord([tasks.echo.s(1).set(countdown=countdown)], tasks.add.s([2])).delay()
+    finished_header = chords.finished_header
+
+    def cancel_meanwhile(attempt):
+        monkeypatch.undo()
+        header = finished_header(attempt) if is_after_check else None
+        assert queue_without_app(app).cancel(attempt.context.task.id).cancel_requested
+        return header if is_after_check else finished_header(attempt)
+
+    monkeypatch.setattr(chords, "finished_header", cancel_meanwhile)
+    run_all(app)
+
+    assert tasks.calls == [("echo", 1)]
+    with pytest.raises(TaskRevokedError):
+        result.get(timeout=0.01)
+
+
+@pytest.mark.parametrize("is_running", [False, True])
+@pytest.mark.parametrize("how", ["retry", "call", "chord"])
+def test_cancel_follows_a_call_that_passes_its_id_on(app, how, is_running):
+    check_cancel_follows(app, how, is_running=is_running)
+
+
+def test_cancel_of_a_running_call_revokes_the_chain_that_replaces_it(app):
+    check_cancel_follows(app, "chain", is_running=True)
+
+
+def check_cancel_follows(app, how, *, is_running):
+    tasks = declare_tasks(app)
+    later, last = tasks.echo.s(1).set(countdown=60), tasks.add.si(1, 2).set(countdown=60)
+
+    @declare(app, "split", bind=True)
+    def split(self, is_first=True):
+        if not is_first:
+            return
+        try:
+            if how == "retry":
+                raise self.retry(args=[False], countdown=60)
+            raise self.replace(
+                last if how == "call" else later | last if how == "chain" else chord([later], last)
+            )
+        finally:
+            if is_running:
+                queue_without_app(app).cancel(first.id)
+
+    result = (split.s() | tasks.echo.si(9)).delay()
+    [first] = app.queue.list()
+    app.worker.drain()
+    if not is_running:
+        assert queue_without_app(app).cancel(first.id).status == "cancelled"
+
+    assert (result.parent.state, result.state) == ("REVOKED", "REVOKED")
+    run_all(app)
+    assert set(tasks.calls) <= {("echo", 1)}
+
+
+def test_cancel_of_a_join_that_has_handed_over_cancels_the_latest(app):
+    tasks = declare_tasks(app)
+    result = chord([tasks.echo.s(1).set(countdown=60)], tasks.total.s()).delay()
+    [first] = app.queue.list(task_type=CHORD_JOIN)
+    app.worker.drain()
+    [latest] = app.queue.list("pending", task_type=CHORD_JOIN)
+
+    report = queue_without_app(app).change_many("cancel", [first.id])
+
+    assert [(task.id, task.status) for task in report.changed] == [(latest.id, "cancelled")]
+    assert result.state == "REVOKED"
 
 
 def test_revoked_chain_runs_after_a_replay(app):
