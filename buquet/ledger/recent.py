@@ -1,12 +1,14 @@
 """Keeps the few batches that a process reads again and again, so that it decodes each only once.
 
 Every ordered submit reads its sequence's last batches. Every submit and every check of a dependent
-reads its dependency's batch, which has a mark for each of the other dependents.
+reads its dependency's batch, which has a mark for each of the other dependents. A wait for one of
+Celery's calls reads its batch dozens of times per second.
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Iterable
 from contextlib import suppress
 
 from attrs import define, field
@@ -40,6 +42,13 @@ class RecentBatches:
         if loaded:
             self.remember(loaded)
         return loaded or known
+
+    def load_objects(self, batch_ids: Iterable[str]) -> dict[str, Loaded]:
+        """Read a few batches from `tasks/` together. Missing ones are left out."""
+        found = self._reader.load_objects(batch_ids, lambda key: self._by_id.get(key, (None,))[0])
+        for loaded in found.values():
+            self.remember(loaded)
+        return found
 
     def batch(self, batch_id: str) -> Batch | None:
         """Read a batch as `load` does, for a caller that will not write it."""
