@@ -54,6 +54,8 @@ addEventListener("submit", (event) => {
   if (event.timeStamp - sentAt < 10_000) event.preventDefault();
   else sentAt = event.timeStamp;
 });
+// The browser's Back button may restore the page as it was left.
+addEventListener("pageshow", () => (sentAt = -Infinity));
 
 // Reloading the result of a change would send its form again.
 

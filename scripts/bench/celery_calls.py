@@ -139,7 +139,7 @@ def _figures(
 
 PARTS: dict[str, Callable[[Settings], Iterator[Figure]]] = {
     "celery.calls": partial(
-        compare, processes=2, trials=["waits", "empty_calls", "canvas_10", "canvas_100"]
+        compare, processes=2, trials=["waits", "empty_calls", "sends", "canvas_10", "canvas_100"]
     ),
     "celery.large": partial(compare, processes=2, trials=["canvas_1000"]),
     "celery.slow": partial(compare, processes=8, trials=["slow_calls"]),

@@ -129,6 +129,21 @@ def test_a_type_is_paused_and_resumed(site: Site, queue: Queue, clock: FakeClock
     assert not queue.paused()
 
 
+def test_a_form_can_be_sent_again_after_the_back_button(site: Site, queue: Queue) -> None:
+    site.open(f"/queue/tasks/{queue.submit('mail').id}")
+    site.window.run(
+        "const form = document.querySelector('form[method=post]');"
+        "const options = {bubbles: true, cancelable: true};"
+        "window.send = () => form.dispatchEvent(new Event('submit', options));"
+        "send();"
+    )
+    assert site.window.run("return send()") is False
+
+    site.window.run("dispatchEvent(new PageTransitionEvent('pageshow', {persisted: true}))")
+
+    assert site.window.run("return send()") is True
+
+
 def test_a_double_click_submits_one_task(queue: Queue, window: Chromium) -> None:
     (failed,) = fail_tasks(queue, 1)
     dashboard, forms, both = Dashboard(queue, token=TOKEN), [], Event()

@@ -50,7 +50,8 @@ def test_backlog_takes_about_one_write_per_task(fleet, threads):
 
 
 def test_no_more_tasks_are_claimed_than_there_are_threads(fleet):
-    submit_backlog(fleet, 100)
+    submit_backlog(fleet, 60)
+    fleet.submit_batch([QUICK] * 40, max_retries=0)
     fleet.start(threads=2)
 
     unstarted_counts = []

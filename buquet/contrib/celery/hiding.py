@@ -17,7 +17,11 @@ def default_reprs(app: Any, args: Any, kwargs: Any) -> dict[str, str]:
     levels = app.conf.get("task_repr_maxlevels", 3)
     return {
         "argsrepr": saferepr(args, app.amqp.argsrepr_maxsize, maxlevels=levels),
-        "kwargsrepr": saferepr(kwargs, app.amqp.kwargsrepr_maxsize, maxlevels=levels),
+        "kwargsrepr": (  # most calls have none, and `saferepr` is slow even then
+            "{}"
+            if type(kwargs) is dict and not kwargs
+            else saferepr(kwargs, app.amqp.kwargsrepr_maxsize, maxlevels=levels)
+        ),
     }
 
 

@@ -105,8 +105,11 @@ def _read_claimable_batches(
     if needs_group_read and context.abilities.bulk_reads:
         candidates, loaded_by_key = _read_group(context, context.abilities.bulk_reads, candidates)
     elif needs_group_read:
-        unread = ((each.entry, each.modified) for each in candidates if each.is_unread)
+        unread = [(each.entry, each.modified) for each in candidates if each.is_unread]
         loaded_by_key = context.ledger.read_first_entries(unread, optimistic=is_alone)
+        loaded_by_key |= context.ledger.read_later_entries([entry for entry, _ in unread])
+    if needs_group_read and loaded_by_key:
+        candidates = _set_copies_aside(context, candidates, loaded_by_key, now)
     found = []
     for candidate in candidates:
         try:
@@ -117,6 +120,35 @@ def _read_claimable_batches(
         except BuquetError as error:
             _skip_after_error(context, candidate, error)
     return found
+
+
+def _set_copies_aside(
+    context: ClaimContext,
+    candidates: Sequence[Candidate],
+    loaded_by_key: Mapping[str, Loaded],
+    now: datetime,
+) -> list[Candidate]:
+    """Give back the batches whose tasks must wait for a free thread, and return the others."""
+    others = [candidates[0]]
+    with context.dispatcher.scheduling() as scheduler:
+        keeps_copy = scheduler.groups.keeps_copy
+        # A group's tasks are usually alike, and asking for each would slow ordinary tasks down.
+        if not keeps_copy(next(iter(loaded_by_key.values())).batch, now):
+            return list(candidates)
+        for candidate in candidates[1:]:
+            loaded = loaded_by_key.get(candidate.entry.key)
+            if (
+                loaded
+                and keeps_copy(loaded.batch, now)
+                and not context.batches.get(loaded.batch.id)
+            ):
+                copy = Candidate.of(loaded.batch, now)._replace(
+                    loaded=loaded, needs_free_thread=True, is_read_ahead=True
+                )
+                scheduler.reads.batch_seen(copy)
+            else:
+                others.append(candidate)
+    return others
 
 
 def _read_group(

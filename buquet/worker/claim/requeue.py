@@ -99,7 +99,7 @@ def requeue(
         kept_for = RATE_RESERVATION_SECONDS if candidate.waits_for is WaitReason.SHARED_RATE else 0
         can_reuse_this_read = candidate.not_before <= now.timestamp() + kept_for
         if can_reuse_this_read:
-            is_read_ahead = scheduler.groups.keeps_copy(batch)
+            is_read_ahead = scheduler.groups.keeps_copy(batch, now)
             candidate = candidate._replace(loaded=loaded, is_read_ahead=is_read_ahead)
         offer(context, candidate)
 

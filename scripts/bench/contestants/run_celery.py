@@ -160,27 +160,33 @@ def slow_calls(processes: int, part: float) -> Figures:
     return {"slow_rate": backlog(processes, round(480 * part), 0.05)["rate"]}
 
 
-def canvas(processes: int, part: float, *, size: int) -> Figures:
-    """Time a group, a chord and a chain."""
+def sends(processes: int, part: float) -> Figures:
+    """Time the sending of groups, while the worker can't start their parts."""
+
+    def send(size: int) -> float:
+        parts = group([echo.s(number) for number in range(max(round(size * part), 2))])
+        results = []
+        with holding(processes):
+            took = milliseconds(lambda: results.append(parts.delay()))
+        results[0].get(timeout=PATIENCE_SECONDS)
+        return took
+
+    times_by_size = {10: 5, 100: 3, 1000: 1}
+    return {f"send_{n}": typical(partial(send, n), times) for n, times in times_by_size.items()}
+
+
+def canvas(_processes: int, part: float, *, size: int) -> Figures:
+    """Time a group, a chord and a chain, from sending to the result."""
     numbers = list(range(max(round(size * part), 2)))
-    times = 5 if size <= 10 else 1
 
     def parts() -> Any:
         return group([echo.s(number) for number in numbers])
 
-    def send() -> float:
-        signature = parts()
-        results = []
-        with holding(processes):
-            took = milliseconds(lambda: results.append(signature.delay()))
-        results[0].get(timeout=PATIENCE_SECONDS)
-        return took
-
     def whole(signature: Callable[[], Any], expected: Any) -> float:
+        times = 5 if size <= 10 else 1
         return typical(lambda: milliseconds(partial(finish, signature(), expected)), times)
 
     return {
-        f"send_{size}": typical(send, times),
         f"group_{size}": whole(parts, numbers),
         f"chord_{size}": whole(lambda: chord(parts(), echo.s()), numbers),
         f"chain_{size}": whole(lambda: chain(echo.s(1), *[echo.s() for _ in numbers[1:]]), 1),
@@ -191,6 +197,7 @@ TRIALS = {
     "waits": waits,
     "empty_calls": empty_calls,
     "slow_calls": slow_calls,
+    "sends": sends,
     **{f"canvas_{size}": partial(canvas, size=size) for size in (10, 100, 1000)},
 }
 

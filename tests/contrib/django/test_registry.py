@@ -20,7 +20,7 @@ from buquet.contrib.django.backend import BuquetBackend
 from buquet.contrib.django.worker import make_worker
 from buquet.store.journal import Journal
 from buquet.testing import FakeClock
-from tests.contrib.django.project.outbox import as_in_test_case
+from tests.contrib.django.project.outbox import as_in_test_case, outbox_migrated
 from tests.contrib.django.project.settings import BACKEND
 from tests.contrib.django.project.shop.tasks import DONE, add, note, render, thumbnail
 from tests.support.workers import claim_task
@@ -324,7 +324,8 @@ def test_every_command_of_buquet_works_on_the_queue_of_the_site(queue: Queue) ->
 
 
 def test_the_tables_of_a_site_can_be_dumped() -> None:
-    assert run("dumpdata", "buquet", "--all") == ["[]"]
+    with outbox_migrated():
+        assert run("dumpdata", "buquet", "--all") == ["[]"]
 
 
 def test_transaction_left_open_by_hook_does_not_affect_later_work(

@@ -6,6 +6,8 @@ would take longer than the task.
 
 from __future__ import annotations
 
+from datetime import datetime
+
 from attrs import define
 
 from buquet.core.model import Batch
@@ -34,7 +36,7 @@ class Groups:
         """Return whether a batch can be part of a group."""
         return self._groups_commits and batch.tasks <= 1 and not self._rules.is_limited(batch.kind)
 
-    def keeps_copy(self, batch: Batch) -> bool:
+    def keeps_copy(self, batch: Batch, now: datetime) -> bool:
         """Return whether a batch that was read, but not claimed, is kept for a free thread.
 
         A task that runs at most once can't be prefetched. With a copy, the write of a result can
@@ -44,7 +46,9 @@ class Groups:
             return False
         [task] = batch.unfinished
         is_at_most_once = task.max_retries == 0 or task.kind in self._rules.at_most_once_kinds
-        return is_at_most_once and not (task.lost_count or self._rules.is_limited(task.kind))
+        if not is_at_most_once or task.lost_count or self._rules.is_limited(task.kind):
+            return False
+        return task.is_available_at(now)
 
     def begin(self, first_batch: Candidate) -> list[Candidate]:
         """Return more batches to claim together with one, and record that they are being read.
