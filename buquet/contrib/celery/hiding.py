@@ -10,6 +10,8 @@ from buquet.core.calls import CELERY_PREFIX, has_repr_option
 from buquet.core.celery_calls import CHORD_JOIN
 
 _REPR_OPTIONS = frozenset({"argsrepr", "kwargsrepr"})
+_MAX_QUICK_ARGUMENTS = 10
+_MAX_QUICK_CHARS = 100
 
 
 def default_reprs(app: Any, args: Any, kwargs: Any) -> dict[str, str]:
@@ -17,7 +19,7 @@ def default_reprs(app: Any, args: Any, kwargs: Any) -> dict[str, str]:
     levels = app.conf.get("task_repr_maxlevels", 3)
     return {
         "argsrepr": saferepr(args, app.amqp.argsrepr_maxsize, maxlevels=levels),
-        "kwargsrepr": (  # most calls have none, and `saferepr` is slow even then
+        "kwargsrepr": (  # many calls have none, and `saferepr` is slow even then
             "{}"
             if type(kwargs) is dict and not kwargs
             else saferepr(kwargs, app.amqp.kwargsrepr_maxsize, maxlevels=levels)
@@ -35,8 +37,21 @@ def reprs_if_hidden(app: Any, headers: dict[str, Any], body: Any) -> dict[str, A
         # Celery's own tasks take signatures as arguments, and the default would show those.
         return {"argsrepr": "(...)", "kwargsrepr": "{...}"}
     reprs = {name: headers.get(name) for name in _REPR_OPTIONS}
-    is_hidden = has_repr_option(canvas) or reprs != default_reprs(app, args, kwargs)
-    return reprs if is_hidden else {}
+    if any(canvas.values()) and has_repr_option(canvas):
+        return reprs
+    is_shown = _shows_all(reprs, args, kwargs) or reprs == default_reprs(app, args, kwargs)
+    return {} if is_shown else reprs
+
+
+def _shows_all(reprs: dict[str, Any], args: Any, kwargs: Any) -> bool:
+    """Return whether texts spell out a few short arguments. `saferepr` takes ten times as long."""
+    if len(args) + len(kwargs) > _MAX_QUICK_ARGUMENTS:
+        return False
+    for each in (*args, *kwargs.values()):
+        is_short = type(each) is str and len(each) < _MAX_QUICK_CHARS
+        if not (is_short or each is None or (type(each) is int and each.bit_length() < 64)):
+            return False
+    return reprs == {"argsrepr": repr(args), "kwargsrepr": repr(kwargs)}
 
 
 def as_arguments(reprs: dict[str, Any]) -> dict[str, str]:

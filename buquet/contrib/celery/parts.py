@@ -8,14 +8,15 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar, copy_context
 from functools import partial
 
+from buquet.concurrency.hosts import is_caller_in_atomic, is_in_atomic_block
 from buquet.concurrency.threads import new_thread
 from buquet.contrib.celery.records import Call
 
 MAX_WAITING_PARTS = 100
 
 MAX_PART_WAIT_SECONDS = 0.1
-"""The longest that a part waits for later ones. Those may come from a slow generator, or from one
-that waits for its own earlier parts."""
+"""A part waits for later ones for this long, or twice that at most. They may come from a slow
+generator, or from one that waits for its own earlier parts."""
 
 StoreCalls = Callable[[Sequence[Call]], None]
 
@@ -38,8 +39,10 @@ class Parts:
             if self._error or len(self._calls) >= MAX_WAITING_PARTS:
                 self.store()
         if not self._has_timer:
+            context = copy_context()
+            context.run(is_caller_in_atomic.set, is_in_atomic_block())
             try:
-                new_thread(partial(copy_context().run, self._store_in_time), name="group").start()
+                new_thread(partial(context.run, self._store_in_time), name="group").start()
                 self._has_timer = True
             except RuntimeError:  # the system has no more threads, or Python is shutting down
                 self.store()
@@ -64,8 +67,12 @@ class Parts:
 
     def _store_in_time(self) -> None:
         with suppress(Exception):  # the sender's next call raises it
+            waiting = self._calls
             while not self._is_over.wait(MAX_PART_WAIT_SECONDS):
-                self.store()
+                with self._lock:
+                    if self._calls is waiting:  # nothing has been stored since the last look
+                        self.store()
+                    waiting = self._calls
 
 
 open_group: ContextVar[Parts | None] = ContextVar("buquet_celery_group", default=None)

@@ -1,5 +1,6 @@
 """A group's parts share writes, and a wait for a result takes few reads."""
 
+import threading
 from unittest import mock
 
 import pytest
@@ -120,3 +121,17 @@ def test_ten_seconds_of_waiting_on_a_bucket_take_few_reads(make_app, clock, step
         result.get(timeout=10)
 
     assert len(store.calls) <= most_reads
+
+
+def test_middleware_sees_each_part_in_the_senders_thread(app):
+    tasks = declare_tasks(app)
+    seen = []
+
+    @app.queue.middleware
+    def record(submission):
+        seen.append((submission.task_type, threading.current_thread()))
+        yield
+
+    group([tasks.echo.s(number) for number in range(3)]).delay()
+
+    assert seen == [("echo", threading.current_thread())] * 3
