@@ -240,10 +240,9 @@ def test_restoring_a_pruned_sequence_into_the_live_queue_lets_nothing_overtake(w
     assert inputs_run(world) == [100, 101, 102]
 
 
-@pytest.mark.parametrize("is_restore", [False, True])
 @pytest.mark.parametrize("finished", [0, 4])
-def test_unfinished_tasks_of_a_lost_and_a_new_queue_are_not_mixed(
-    world, queue, is_restore, finished
+def test_a_backup_does_not_mix_the_unfinished_tasks_of_a_lost_and_a_new_queue(
+    world, queue, finished
 ):
     append(queue, finished)
     world.finish_all()
@@ -253,19 +252,21 @@ def test_unfinished_tasks_of_a_lost_and_a_new_queue_are_not_mixed(
         queue.cancel_many(status="pending")
     backup = with_backup(world, 5, finishes=False)
     lose(world)
-    append(world.queue(), 3, 100)
-    source, target = (backup, world) if is_restore else (world, backup)
-    before = unfinished(target)
+    ids = append(world.queue(), 3, 100)
+    before = unfinished(backup)
 
-    report = source.queue().copy_to(target.queue())
+    report = world.queue().copy_to(backup.queue())
 
     assert report.conflicts
-    assert unfinished(target) == before
-    assert startable(target) == before[:1]
+    assert (report.left_out, report.appended) == ({"key": ids}, {})
+    assert unfinished(backup) == before
+    assert startable(backup) == before[:1]
 
 
 def test_a_restore_leaves_out_the_tasks_behind_a_conflict_and_a_cancelled_batch(world, queue):
-    queue.cancel_many(append(queue, 6)[2:4])
+    ids = append(queue, 6)
+    queue.cancel_many(ids[2:4])
+    queue.submit("ok", "needs the old id", depends_on=ids[0])
     backup = with_backup(world, 0, finishes=False)
     lose(world)
     world.clock.advance(days=2)
@@ -274,7 +275,8 @@ def test_a_restore_leaves_out_the_tasks_behind_a_conflict_and_a_cancelled_batch(
 
     report = backup.queue().copy_to(world.queue())
 
-    assert (len(report.conflicts), unfinished(world)) == (2, [])
+    assert (len(report.conflicts), unfinished(world)) == (2, ["needs the old id"])
+    assert report.left_out == {"key": ids[:2] + ids[4:]}
 
 
 def test_a_backup_that_missed_the_end_of_a_task_reports_the_later_ones(world, queue):

@@ -1,7 +1,8 @@
 """Weeks of a queue with order keys, nightly backups, losses and restores, in memory.
 
 A worker takes steps between the requests of a copy, and a copy may be killed at any request. Each
-task's input is its place among all submits, so a key's inputs must run in ascending order.
+task's input is its place among all submits. A key's tasks must run in the order of their creation,
+and a restore that appends tasks must keep their order.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Callable
 from contextlib import suppress
-from datetime import timedelta
+from datetime import datetime, timedelta
 from itertools import count
 from random import Random
 from unittest import mock
@@ -25,6 +26,8 @@ from tests.support.helpers import World
 
 STEPS = 45
 KEYS = "ab"
+
+Identity = tuple[datetime, tuple[int, int], int]
 
 
 class Interrupted(FaultyStore):
@@ -48,6 +51,8 @@ class History:
     backup: World = field(init=False)
     counts: Counter[str] = field(factory=Counter)
     _numbers: count = field(factory=count)
+    _appended: set[int] = field(factory=set)
+    """The inputs of the tasks that restores have appended to the live queue since its last loss."""
     _follows_recipe: bool = True
     """Whether the backup has seen the end of each task. If so, no copy may report a conflict."""
 
@@ -94,6 +99,7 @@ class History:
 
     def _lose(self) -> None:
         self._follows_recipe = False
+        self._appended.clear()
         self.live.store.delete([each.key for each in walk(self.live.store, "")])
 
     def _restore(self) -> None:
@@ -124,9 +130,9 @@ class History:
 
         def job(number, context):
             key = context.task.order_key
-            earlier = [each.input for each in _unfinished(side).values() if each.order_key == key]
-            if min(earlier) < number:
-                violations.append(f"turn: task {number} has started before task {min(earlier)}")
+            first = next(each for each in _unfinished(side).values() if each.order_key == key)
+            if first.id != context.task.id:
+                violations.append(f"turn: task {number} has started before task {first.input}")
             if len(ran) >= most:
                 raise RescheduleError(1)
             ran.append(context.task)
@@ -143,6 +149,7 @@ class History:
     def _copy(self, source: World, target: World, *, busy: World | None) -> bool:
         """Copy while a worker runs on the side `busy`. Return False if the copy was killed."""
         given, had = _unfinished(source), _unfinished(target)
+        before = _tasks(target)
         kill_at = self.chance.choice([0, 0, self.chance.randrange(10, 90)])
         requests = count(1)
         pace = self.chance.choice([0, 0, 0, 0.02]) if busy else 0
@@ -159,11 +166,29 @@ class History:
             report = self._queue(source, ours).copy_to(self._queue(target, theirs))
         self.counts["whole copies" if report else "killed copies"] += 1
         _check_startable(target)
+        self._check_appended(given, before, source, target)
         if busy is not target:
             _check_nothing_is_displaced(had, source, target)
         if report:
             self._check_report(report, given, had, target, must_agree=busy is source)
         return report is not None
+
+    def _check_appended(self, given, before, source: World, target: World) -> None:
+        """See that the tasks with new ids are in their originals' order, and new to the target."""
+        known = before.keys() | _tasks(source).keys()
+        appended = [task for each, task in _tasks(target).items() if each not in known]
+        self.counts["appended"] += len(appended)
+        if appended and target is self.backup:
+            raise Violation("stale: a backup has got tasks with new ids")
+        for key in KEYS:
+            inputs = [task.input for task in appended if task.order_key == key]
+            originals = [task.input for task in given.values() if task.input in inputs]
+            if inputs != originals:
+                raise Violation(f"turn: {originals} were appended as {inputs}")
+            if twice := {task.input for task in before.values()} & set(inputs):
+                raise Violation(f"twice: task {min(twice)} was appended again")
+        if target is self.live:
+            self._appended.update(task.input for task in appended)
 
     def _check_report(self, report, given, had, target: World, *, must_agree: bool) -> None:
         self.counts["conflicts"] += bool(report.conflicts)
@@ -172,6 +197,8 @@ class History:
         copied = {_identity(task) for batch in target.batches() for task in batch.tasks}
         added = sorted(given.keys() & copied - had.keys())
         for identity in given.keys() - copied:
+            if target is self.live and given[identity].input in self._appended:
+                continue
             if keys.batch_key(given[identity].batch_id) not in report.conflicts:
                 raise Violation(f"lost: {identity} is neither copied nor reported")
             key = given[identity].order_key
@@ -192,13 +219,17 @@ class History:
         raise Violation(f"lost: no worker can finish {min(_unfinished(side))}")
 
 
-def _identity(task: Task) -> tuple[int, str]:
-    return task.input, task.id  # ids are used again after a loss
+def _identity(task: Task) -> Identity:
+    return task.created_at, sequences.position(task.id), task.input  # ids repeat after a loss
 
 
-def _unfinished(side: World) -> dict[tuple[int, str], Task]:
-    tasks = (task for batch in side.batches() for task in batch.unfinished)
+def _tasks(side: World) -> dict[Identity, Task]:
+    tasks = (task for batch in side.batches() for task in batch.tasks)
     return {_identity(task): task for task in sorted(tasks, key=_identity)}
+
+
+def _unfinished(side: World) -> dict[Identity, Task]:
+    return {each: task for each, task in _tasks(side).items() if not task.status.is_final}
 
 
 def _check_startable(side: World) -> None:

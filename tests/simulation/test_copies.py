@@ -5,6 +5,7 @@ from collections import Counter
 import pytest
 
 from buquet.client.copy import batches, differences, order, records
+from buquet.client.copy.lost_sequences import LostSequences
 from buquet.core import copies, keys
 from tests.simulation.copies import run_copies
 from tests.simulation.restores import run_restores
@@ -120,7 +121,7 @@ def test_a_planted_fault_is_found(plant, family, message, monkeypatch):
 def test_backups_and_restores_keep_order_keys_whole_and_in_order(seeds):
     seen = sum(map(run_restores, seeds), Counter())
 
-    assert seen.keys() >= {"pruned", "restores", "killed copies", "conflicts"}
+    assert seen.keys() >= {"pruned", "restores", "killed copies", "conflicts", "appended"}
 
 
 @pytest.mark.parametrize(
@@ -132,10 +133,12 @@ def test_backups_and_restores_keep_order_keys_whole_and_in_order(seeds):
         ("_make_later_batches_wait", False, "conflict"),
         ("waits_for_uncopied", False, "turn"),
         ("decide", copies.Verdict.NEWER, "lost"),
+        ("_append", None, "lost"),
     ],
 )
 def test_a_planted_fault_in_the_order_of_a_copy_is_found(method, result, rule, monkeypatch):
-    monkeypatch.setattr(order.OrderGuard, method, lambda *_: result)
+    owner = order.OrderGuard if hasattr(order.OrderGuard, method) else LostSequences
+    monkeypatch.setattr(owner, method, lambda *_: result)
 
     def broken_rule(seed):
         try:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Mapping
 from contextlib import AbstractContextManager
 from typing import Annotated
 
@@ -14,6 +15,7 @@ from buquet.cli.options import flag
 from buquet.cli.output import show
 from buquet.cli.output.pauses import print_pause_notice
 from buquet.cli.session import Session, has_queue
+from buquet.client.copy.passes import CopyReport
 from buquet.client.queue import Queue
 from buquet.core import texts
 from buquet.core.records import pause_ends
@@ -76,6 +78,7 @@ def copy(
     for name, explanation in _EXPLANATIONS.items():
         if found := document[name]:
             show.warn(f"{explanation}: {texts.count(len(found), 'object')}, {texts.some(found)}.")
+    _warn_of_order_keys(report, dry_run)
     if report.deleted:  # all of them, since no later copy can tell
         verb = "Would delete" if dry_run else "Deleted"
         show.warn(f"{verb} what the source no longer has: {', '.join(report.deleted)}.")
@@ -83,6 +86,24 @@ def copy(
         show.note("The source is in use. To move it, stop its processes, and copy again.")
     if report.conflicts or report.errors:
         raise typer.Exit(FAILED)
+
+
+def _warn_of_order_keys(report: CopyReport, dry_run: bool) -> None:
+    if report.left_out:
+        tasks = _tasks_by_key({key: len(ids) for key, ids in report.left_out.items()})
+        show.warn(f'The conflicts leave out {tasks}. See "Restoring ordered tasks" in the manual.')
+    if report.appended:
+        verb = "Would add" if dry_run else "Added"
+        show.warn(
+            f"{verb} {_tasks_by_key(report.appended)}. "
+            "They get new ids, and run after the target's own tasks with that key."
+        )
+
+
+def _tasks_by_key(counts: Mapping[str, int]) -> str:
+    tasks = texts.count(sum(counts.values()), "unfinished task")
+    each = [f"{key!r} ({count:,})" for key, count in counts.items()]
+    return f"{tasks} with the order {'key' if len(each) == 1 else 'keys'} {texts.some(each)}"
 
 
 def _open(session: Session, url: str, s3_requests: Counter[str]) -> AbstractContextManager[Queue]:

@@ -42,11 +42,11 @@ class Differences:
                 self.leftovers.append(ListedEntry(entry, listed.modified))
             if entry.batch_id not in seen:
                 seen.add(entry.batch_id)
-                yield entry.batch_id, self._may_be_pruned(listed)
+                yield entry.batch_id, self.may_be_pruned(listed)
         for listed in self.objects(keys.BATCHES):
             batch_id = keys.batch_id_of(listed.key)
             if batch_id and batch_id not in seen:
-                yield batch_id, self._may_be_pruned(listed)
+                yield batch_id, self.may_be_pruned(listed)
 
     def objects(self, prefix: str) -> Iterator[Listed]:
         """Yield the source's objects that the target lacks, or that changed since the last copy."""
@@ -57,7 +57,8 @@ class Differences:
             if in_source and not is_copied:
                 yield listed
 
-    def _may_be_pruned(self, listed: Listed) -> bool:
+    def may_be_pruned(self, listed: Listed) -> bool:
+        """Return whether the target has had the time to run and prune an object of the source."""
         return listed.modified < min(self._copied_until, self._now - MIN_PRUNE_AGE)
 
     def _list_both(self, prefix: str) -> Iterator[tuple[Listed, bool, bool]]:

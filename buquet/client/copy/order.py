@@ -7,16 +7,21 @@ batch, and submits look only at the last one, so two mixed sequences would run s
 
 from __future__ import annotations
 
+from collections import defaultdict
+from collections.abc import Iterable
+from contextlib import suppress
+
 from attrs import define, field
 
 from buquet.client.prune import Pruner
 from buquet.core import keys, sequences
 from buquet.core.copies import Verdict, compare_batches, is_from_before_prune
 from buquet.core.index import MIN_PRUNE_AGE
-from buquet.core.model import Batch
+from buquet.core.model import ORDERED, Batch
 from buquet.errors import StoreUnsuitable
 from buquet.ledger import blockers
 from buquet.ledger.ledger import Ledger
+from buquet.ledger.reader import SINGLE_BATCH_ERRORS
 from buquet.store import walk
 
 
@@ -49,6 +54,22 @@ class OrderGuard:
         if batch.unfinished and not self._make_later_batches_wait(batch):
             return Verdict.CONFLICT
         return Verdict.COPY
+
+    def left_out(self, conflicts: Iterable[str]) -> dict[str, list[str]]:
+        """Return the ids of the unfinished ordered tasks that conflicts keep out, by order key."""
+        found = defaultdict(list)
+        batch_ids = filter(None, map(keys.batch_id_of, conflicts))
+        for batch_id in sorted(batch_ids, reverse=True):  # the numbers count down
+            with suppress(*SINGLE_BATCH_ERRORS):
+                batch = self._source.batch(batch_id)
+                if batch is None or ORDERED not in batch.requires:
+                    continue
+                old = self._target.batch(batch_id)
+                known = {(task.id, task.created_at) for task in (old.tasks if old else ())}
+                for task in batch.unfinished:
+                    if (task.id, task.created_at) not in known:
+                        found[task.order_key or ""].append(task.id)
+        return dict(sorted(found.items()))
 
     def _blocker(self, batch: Batch) -> Batch | None:
         """Return the target's earlier batch with unfinished tasks, if `batch` wouldn't wait."""

@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from datetime import datetime
 
-from attrs import define, evolve, field
+from attrs import define, evolve, field, frozen
 
 from buquet.client.submit import build, unique
 from buquet.client.submit.build import MAX_BATCH_BYTES, Item
@@ -29,8 +29,10 @@ from buquet.core.model import (
     Mark,
     Task,
     changed,
+    input_note,
     unread_payloads,
 )
+from buquet.core.times import rfc3339
 from buquet.core.transitions import Facts
 from buquet.errors import Contention, StoreError, StoreUnavailable, StoreUnclear
 from buquet.handlers import resolve
@@ -44,8 +46,41 @@ RECEIPT = "receipt"
 UNIQUE_KEY = "unique_key"
 """The key in `Task.extra` that holds the batch id of the task's idempotency key."""
 
+ORIGIN = "origin"
+"""The key in `Task.extra` that identifies the lost task that this one restores."""
+
 TASKS_PER_ROW = 8 * sequences.MAX_TASKS_PER_BATCH
 """How many tasks of a sequence share an outbox row, and so the write that marks its batch."""
+
+
+def origin_of(task: Task) -> str:
+    """Identify an ordered task. Its id isn't enough, since a new queue may use that again."""
+    return f"{task.id} {rfc3339(task.created_at)}"
+
+
+@frozen(slots=False, kw_only=True)
+class Restored(Item):
+    """An item that repeats an unfinished task of a lost queue, with its due time and deadline."""
+
+    original: Task
+
+    @classmethod
+    def of(cls, task: Task) -> Restored:
+        """Return the item for a task whose input is loaded."""
+        return cls(
+            0,
+            task.task_type,
+            task.input,
+            0,
+            resolve.inherited_options(task, {}),
+            note=input_note(task),
+            queue_name=task.queue_name,
+            original_id=task.id,
+            order_key=task.order_key,
+            open_options=task.open_options,
+            receipt=origin_of(task),  # so that two copies at once append it only once
+            original=task,
+        )
 
 
 def serial_id(item: Item) -> str:
@@ -152,10 +187,15 @@ class _Append:
 
     def _with_item(self, batch: Batch, item: Item, facts: Facts) -> Batch:
         terms = resolve.terms(item.options, facts.now)
+        extra = {RECEIPT: self._receipt}
+        if isinstance(item, Restored):
+            due = max(item.original.available_at, facts.now)
+            terms = evolve(terms, available_at=due, expires_at=item.original.expires_at)
+            extra[ORIGIN] = origin_of(item.original)
         task = changed(
             build.task(sequences.next_task_id(batch, facts.now), item, terms, facts),
             cursor=0 if batch.behind or batch.unfinished else None,
-            extra={RECEIPT: self._receipt},
+            extra=extra,
         )
         if self._key:
             seconds = self._key.remembered_for.total_seconds()
