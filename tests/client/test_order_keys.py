@@ -25,7 +25,7 @@ from buquet.client import capture
 from buquet.client.on_commit import DirectCall
 from buquet.client.report import report_on
 from buquet.client.submit import build
-from buquet.core import sequences
+from buquet.core import keys, sequences
 from buquet.core.keys import BATCHES
 from buquet.errors import CannotReplay, CannotRunNow, Contention, DamagedObject, StoreUnclear
 from buquet.ledger.ledger import KEPT_WRITE_IDS
@@ -530,3 +530,10 @@ def test_a_schedule_is_refused(tasks, options):
     for call in ([function.prepare()], ["job", {"account": 1}]):
         with pytest.raises(InvalidOptions, match="Runs of a schedule can't have"):
             tasks.queue.schedules.save("often", *call, every=60)
+
+
+def test_large_ordered_input_is_stored_apart_from_its_batch(queue):
+    tasks = queue.submit_many([("job", "x" * 70_000), ("job", "small")], order_key="account")
+
+    assert len(queue.store.get(keys.batch_key(tasks[0].batch_id)).body) < 5000
+    assert queue.get(tasks[0].id).input == "x" * 70_000
