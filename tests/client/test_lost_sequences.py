@@ -16,8 +16,8 @@ from buquet.client.copy.lost_sequences import LostSequences
 from buquet.core import keys, sequences
 from buquet.store import walk
 from buquet.testing import Crash, FaultyStore
-from tests.client.test_order_under_operators import append, inputs_run, prune, unfinished
 from tests.support.helpers import World
+from tests.support.order_keys import append, inputs_run, prune, unfinished
 
 
 class Side(World):

@@ -1,7 +1,6 @@
 """No bulk change, copy or restore lets a task start before an earlier one with its order key."""
 
 from contextlib import suppress
-from datetime import timedelta
 from itertools import count
 
 import pytest
@@ -16,29 +15,13 @@ from buquet.store import MemoryStore, walk
 from buquet.testing import FaultyStore
 from tests.support.commands import run_on
 from tests.support.helpers import World
-
-DAY = timedelta(days=1)
+from tests.support.order_keys import append, inputs_run, prune, unfinished
 
 
 @pytest.fixture(autouse=True)
 def _small_batches_and_chunks(monkeypatch):
     monkeypatch.setattr(sequences, "MAX_TASKS_PER_BATCH", 2)
     monkeypatch.setattr(changes, "TASKS_PER_CHUNK", 2)
-
-
-def append(queue, number, first=0):
-    tasks = [("ok", each) for each in range(first, first + number)]
-    return [task.id for task in queue.submit_many(tasks, order_key="key")]
-
-
-def inputs_run(world):
-    world.runs.clear()
-    world.finish_all()
-    return [world.queue().get(each).input for each in world.runs]
-
-
-def unfinished(world):
-    return sorted(task.input for batch in world.batches() for task in batch.unfinished)
 
 
 def startable(world):
@@ -171,11 +154,6 @@ def with_backup(source, count, *, finishes):
         source.finish_all()
     source.queue().copy_to(backup.queue())
     return backup
-
-
-def prune(world):
-    world.clock.advance(days=2)
-    assert world.queue().prune(older_than=DAY).tasks
 
 
 def lose(world):
