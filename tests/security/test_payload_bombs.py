@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from buquet import PayloadTooLarge, TaskStatus
-from buquet.core.payload import _check_size_and_depth, size
+from buquet.core.payload import Walk, check
 from tests.support.helpers import World
 
 
@@ -44,7 +44,7 @@ BOMBS = {
 @pytest.mark.timeout(20)
 def test_a_payload_that_grows_without_end_is_refused_where_it_passes_the_limit(what: str) -> None:
     with pytest.raises(PayloadTooLarge, match="input is at least"):
-        size(BOMBS[what], "input")
+        check(BOMBS[what], "input")
 
 
 @pytest.mark.timeout(20)
@@ -65,7 +65,7 @@ def test_size_estimate_never_exceeds_json_size(value: int) -> None:
     """So nothing that fits is refused."""
     payload = [value] * 1000
 
-    least, _ = _check_size_and_depth(payload, "input", 0, {})
+    _, least, _ = Walk("input")._write(payload, 0)
 
     assert least <= len(json.dumps(payload, separators=(",", ":")))
 
