@@ -7,7 +7,6 @@ from functools import partial
 
 from attrs import define, field
 
-from buquet.client import celery_ids
 from buquet.client.change.update import BulkChange, TaskOrErrorById
 from buquet.core import celery_calls, celery_canvas, celery_states, transitions
 from buquet.core.model import Batch, Task, TaskStatus
@@ -36,13 +35,19 @@ class Cancel(BulkChange):
         results = super()._apply_to_batch(batch_id, task_ids, task_type)
         for task_id, result in results.items():
             task = self._continued.get(task_id) if isinstance(result, CannotCancel) else None
-            if latest := task and celery_ids.continuation(self.ledger, task):
+            if task is None:
+                continue
+            from buquet.client import celery_ids
+
+            if latest := celery_ids.continuation(self.ledger, task):
                 results[task_id] = self._apply_to_batch(latest.batch_id, [latest.id])[latest.id]
         return results
 
 
 def revoke_rest(ledger: Ledger, task: Task) -> None:
     """End what follows a call that was cancelled, has expired, or was asked to stop in vain."""
+    from buquet.client import celery_ids
+
     if task.outcome is not TaskStatus.COMPLETED:
         celery_ids.revoke_later_steps(ledger, task)
         return
