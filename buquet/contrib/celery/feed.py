@@ -159,6 +159,8 @@ class Feed(bootsteps.Step):  # type: ignore[misc]  # Celery has no types
         self._is_leaving = True
         if self._outcome.done() or self._outcome.cancel():
             return
+        for delivery in in_flight.copy().values():
+            delivery.is_cut_off = True
         self._consumer.pool.terminate()
         self._worker.stop(at_once=True)
         wait([self._outcome])

@@ -20,7 +20,7 @@ import celery
 from attrs import define, frozen
 from billiard.einfo import ExceptionInfo, ExceptionWithTraceback
 from celery.app.trace import trace_task_ret
-from celery.exceptions import TimeLimitExceeded, WorkerShutdown, WorkerTerminate
+from celery.exceptions import TimeLimitExceeded, WorkerLostError, WorkerShutdown, WorkerTerminate
 from celery.utils.imports import symbol_by_name
 from celery.utils.serialization import get_pickleable_exception
 
@@ -112,7 +112,10 @@ def _callbacks(delivery: Delivery, of_request: dict[str, Any]) -> dict[str, Any]
         delivery.callbacks.append(partial(of_request[name], *arguments, **keywords))
 
     def on_failure(info: Any) -> None:
-        delivery.error = _exception_of(info)
+        error = _exception_of(info)
+        if delivery.is_cut_off and isinstance(error, WorkerLostError):
+            return  # the stopping worker gives it up; Celery would fail it despite `acks_late`
+        delivery.error = error
         postpone("error_callback", info)
         if not isinstance(delivery.error, TimeLimitExceeded):  # then `on_timeout` follows
             delivery.ended.set()

@@ -49,8 +49,9 @@ def test_killed_workers_call_fails_and_can_be_replayed_and_its_backlog_runs(proj
     await_true(lambda: project.result(call).state == "SUCCESS", 120)
 
 
-def test_cold_shutdown_fails_a_call_and_requeues_one_with_acks_late(project):
-    worker = project.start_celery("worker", "-c2")
+@pytest.mark.parametrize("includes", [[], ["--include=early_losses"]], ids=["usual", "early"])
+def test_cold_shutdown_fails_a_call_and_requeues_one_with_acks_late(project, includes):
+    worker = project.start_celery("worker", "-c2", *includes)
     call = project.send(HOLD)
     late = project.send("hold_late.s('finish')")
     project.await_event("started", number=2)
