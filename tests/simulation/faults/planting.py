@@ -7,7 +7,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial, partialmethod
-from types import FunctionType, ModuleType
+from types import FunctionType, MemberDescriptorType, ModuleType
 from typing import Any
 from unittest import mock
 
@@ -37,6 +37,8 @@ class Fault:
         old = getattr(owner, name)
         if isinstance(old, property):
             return mock.patch.object(owner, name, property(partial(new, old.fget)))
+        if isinstance(old, MemberDescriptorType):  # a cached property of a class with slots
+            return mock.patch.object(owner, name, property(partial(new, old.__get__)))
         if not isinstance(owner, ModuleType):
             method = partialmethod(lambda *arguments, **options: new(old, *arguments, **options))
             return mock.patch.object(owner, name, method)
