@@ -16,16 +16,43 @@ from attrs import evolve, frozen
 
 from buquet import __version__
 from buquet.core import index
+from buquet.worker import messages
+from buquet.worker.messages import Announcement
+from buquet.worker.run import crashes as run_crashes
+from buquet.worker.run.poller import Poller
+from buquet.worker.scheduler import crashes as scheduler_crashes
+from buquet.worker.scheduler.backlog import refills, table
 from buquet.worker.scheduler.backlog.lanes import WAITING, LaneKey
-from buquet.worker.scheduler.backlog.table import TableRow
-from buquet.worker.scheduler.finding.pace import PollTimes
+from buquet.worker.scheduler.backlog.ready_queue import ReadyQueue
+from buquet.worker.scheduler.backlog.round_robin import RoundRobin
+from buquet.worker.scheduler.backlog.table import Table, TableRow
+from buquet.worker.scheduler.choosing import groups, order
+from buquet.worker.scheduler.choosing.old_task_quota import OldTaskQuota
+from buquet.worker.scheduler.choosing.order import Order
+from buquet.worker.scheduler.choosing.read_ahead import ReadAhead
+from buquet.worker.scheduler.crashes import CrashWaits, HeadStart, Suspects
+from buquet.worker.scheduler.estimates import Estimates
+from buquet.worker.scheduler.finding import remote_pace, scans
+from buquet.worker.scheduler.finding.deadlines import Deadlines
+from buquet.worker.scheduler.finding.overdue import Overdue
+from buquet.worker.scheduler.finding.pace import Pace, PollTimes
+from buquet.worker.scheduler.finding.remote_pace import RemotePace
+from buquet.worker.scheduler.finding.scans import Scans
+from buquet.worker.scheduler.limits import grants
+from buquet.worker.scheduler.limits.rules import Rules
+from buquet.worker.scheduler.remote import claim_bounds
+from buquet.worker.scheduler.remote.claim_bounds import ClaimBounds
+from buquet.worker.scheduler.remote.congestion import Congestion
+from buquet.worker.scheduler.remote.hints import ClaimHints
+from buquet.worker.scheduler.roster import FleetPosition, Roster
+from buquet.worker.scheduler.scheduler import Scheduler
 from scripts.bench import mechanisms_crashes as crashes
 from scripts.bench import mechanisms_workloads as workloads
 from scripts.bench.figures import Beside, Figure
 from scripts.bench.mechanisms_workloads import Result, Workload
 from scripts.bench.settings import Settings
 from tests.fleet.fleet import new_fleet
-from tests.simulation.faults.planting import Fault, altered, returns, skip, with_altered
+from tests.simulation.faults.planting import Fault, Target, altered, returns, skip, with_altered
 
 MAX_SEEDS = 3
 """A seed determines a simulated run, so each run has another. More would take many minutes."""
@@ -37,8 +64,8 @@ class Mechanism:
 
     name: str
     workload: Workload
-    patches: Mapping[str, Any]
-    """Replacements by their paths in `buquet.worker`, as for a planted `Fault`: the new value of a
+    patches: Mapping[Target, Any]
+    """Replacements by their targets, as for a planted `Fault`: the new value of a
     constant, or a function that is called with the original and then the arguments."""
     profile: str | None = None
     """The latencies of the store, if the workload needs the real `S3Store` or a database."""
@@ -47,8 +74,8 @@ class Mechanism:
         """Run the workload, with the mechanism or without it."""
         with ExitStack() as stack:
             if not is_on:
-                for path, replacement in self.patches.items():
-                    stack.enter_context(Fault(self.name, f"worker.{path}", replacement).planted())
+                for target, replacement in self.patches.items():
+                    stack.enter_context(Fault(self.name, target, replacement).planted())
             fleet = stack.enter_context(new_fleet(seed, self.profile))
             return self.workload(fleet, settings)
 
@@ -89,153 +116,149 @@ MECHANISMS = (
         "turns",
         workloads.steady_traffic,
         # Each worker polls as if it were alone.
-        {"scheduler.roster.FleetPosition.next_turn_to_poll": with_altered("size", 1)},
+        {FleetPosition.next_turn_to_poll: with_altered("size", 1)},
     ),
     Mechanism(
         "growing pauses",
         workloads.traffic_of_another_type,
-        {"scheduler.finding.remote_pace.RemotePace._pause_since_claim": returns(0)},
+        {RemotePace._pause_since_claim: returns(0)},
     ),
     Mechanism(
         "the doorbell",
         workloads.quiet_queue,
-        {"run.poller.Poller._read_doorbell": with_altered("_reads_doorbell", False)},
+        {Poller._read_doorbell: with_altered("_reads_doorbell", False)},
     ),
     Mechanism(
         "notifications",
         workloads.traffic_on_postgres,
-        {"scheduler.scheduler.Scheduler.entries_announced": returns(False)},
+        {Scheduler.entries_announced: returns(Announcement())},
         profile="postgres",
     ),
     Mechanism(
         "watches",
         workloads.idle_fleet,
         # Each worker polls once per `poll_max`.
-        {"scheduler.roster.Roster.next_watch": lambda _, _roster, at, poll_max: at + poll_max},
+        {Roster.next_watch: lambda _, _roster, at, poll_max: at + poll_max},
     ),
     Mechanism(
         "rings for peers",
         workloads.one_free_worker,
-        {"scheduler.scheduler.Scheduler._leaves_tasks_to_peers": returns(False)},
+        {Scheduler._leaves_tasks_to_peers: returns(False)},
     ),
     Mechanism(
         "follow-up polls",
         workloads.traffic_without_rings,
-        {"scheduler.finding.remote_pace.FOLLOW_UP_POLL_FACTOR": -1},
+        {(remote_pace, "FOLLOW_UP_POLL_FACTOR"): -1},
     ),
     Mechanism(
         "peeks",
         workloads.priority_behind_a_backlog,
-        {"scheduler.finding.pace.Pace._with_peeks": lambda _, _pace, poll_at: PollTimes(poll_at)},
+        {Pace._with_peeks: lambda _, _pace, poll_at: PollTimes(poll_at)},
     ),
     Mechanism(
         "the watermark",
         workloads.old_backlog_of_others,
         # The watermark lies a year back.
-        {
-            "scheduler.finding.scans.index": altered(
-                index, "MAX_ENTRY_BACKDATE_MINUTES", 365 * 24 * 60
-            )
-        },
+        {(scans, "index"): altered(index, "MAX_ENTRY_BACKDATE_MINUTES", 365 * 24 * 60)},
     ),
     Mechanism(
         "short polls",
         workloads.new_backlog_of_others,
-        {"scheduler.finding.scans.Scans.has_long_backlog": returns(False)},
+        {Scans.has_long_backlog: returns(False)},
     ),
     Mechanism(
         "reviews",
         workloads.slow_submit,
-        {"scheduler.finding.scans.Scans.due_at": with_altered("has_long_backlog", False)},
+        {Scans.due_at: with_altered("has_long_backlog", False)},
     ),
     # --- dividing the work
     Mechanism(
         "shares",
         workloads.shared_backlog,
-        {"scheduler.roster.FleetPosition.owns": returns(True)},
+        {FleetPosition.owns: returns(True)},
     ),
     Mechanism(
         "shares of delayed tasks",
         workloads.delayed_tasks,
-        {"scheduler.finding.scans.Scans._is_for_peer": with_altered("_is_remote", False)},
+        {Scans._is_for_peer: with_altered("_is_remote", False)},
     ),
     Mechanism(
         "avoiding contended batches",
         workloads.shared_batches,
-        {"scheduler.backlog.ready_queue.ReadyQueue._ownership_tier": _ignore_contention},
+        {ReadyQueue._ownership_tier: _ignore_contention},
     ),
     Mechanism(
         "overtaking",
         workloads.stuck_peer,
-        {"scheduler.backlog.ready_queue.ReadyQueue.note_listing": skip},
+        {ReadyQueue.note_listing: skip},
     ),
     Mechanism(
         "claim hints",
         workloads.long_tasks,
-        {"scheduler.remote.hints.ClaimHints.encode": returns("")},
+        {ClaimHints.encode: returns("")},
     ),
     Mechanism(
         "early refills",
         workloads.parts_of_a_join,
-        {"scheduler.backlog.refills.MAX_PEERS_BATCHES_WITHOUT_REFILL": 10**9},
+        {(refills, "MAX_PEERS_BATCHES_WITHOUT_REFILL"): 10**9},
     ),
     # --- the order
     Mechanism(
         "deadlines at risk",
         workloads.codes_beside_videos,
-        {"scheduler.backlog.ready_queue.ReadyQueue._is_at_risk": returns(False)},
+        {ReadyQueue._is_at_risk: returns(False)},
     ),
     Mechanism(
         "the quota of old tasks",
         workloads.flood_of_deadlines,
-        {"scheduler.choosing.old_task_quota.OldTaskQuota.may_jump": returns(True)},
+        {OldTaskQuota.may_jump: returns(True)},
     ),
     Mechanism(
         "the guard for priorities",
         workloads.batch_above_long_tasks,
-        {"scheduler.choosing.order.Order.make_lower_priorities_wait": skip},
+        {Order.make_lower_priorities_wait: skip},
     ),
     Mechanism(
         "the round robin",
         workloads.customers_beside_an_import,
-        {"scheduler.limits.rules.Rules.tenant_of": returns("")},
+        {Rules.tenant_of: returns("")},
     ),
     Mechanism(
         "thread time",
         workloads.mails_beside_slow_imports,
-        {"scheduler.backlog.round_robin.RoundRobin.charge_attempt": skip},
+        {RoundRobin.charge_attempt: skip},
     ),
     Mechanism(
         "no prefetch for slow tenants",
         workloads.one_tenant_hangs,
-        {"scheduler.backlog.round_robin.RoundRobin.note_duration": skip},
+        {RoundRobin.note_duration: skip},
     ),
     Mechanism(
         "shares of new tenants",
         workloads.many_tenants_at_once,
-        {"scheduler.backlog.round_robin.RoundRobin._order_among_new_tenants": _by_tier_and_age},
+        {RoundRobin._order_among_new_tenants: _by_tier_and_age},
     ),
     Mechanism(
         "prefetch",
         workloads.batches_of_short_tasks,
-        {"scheduler.estimates.Estimates.prefetch_count": returns(0)},
+        {Estimates.prefetch_count: returns(0)},
     ),
     Mechanism(
         "groups on SQLite",
         workloads.backlog_of_single_tasks,
-        {"scheduler.choosing.groups.MAX_BATCHES_PER_CLAIM": 1},
+        {(groups, "MAX_BATCHES_PER_CLAIM"): 1},
         profile="sqlite",
     ),
     Mechanism(
         "groups on PostgreSQL",
         workloads.backlog_of_single_tasks,
-        {"scheduler.choosing.groups.MAX_BATCHES_PER_CLAIM": 1},
+        {(groups, "MAX_BATCHES_PER_CLAIM"): 1},
         profile="postgres-far",
     ),
     Mechanism(
         "read-ahead",
         workloads.backlog_with_near_deadlines,
-        {"scheduler.choosing.read_ahead.ReadAhead.begin": returns([])},
+        {ReadAhead.begin: returns([])},
         profile="postgres-far",
     ),
     # --- memory
@@ -243,132 +266,132 @@ MECHANISMS = (
         "lanes",
         workloads.priority_beyond_the_table,
         # The table keeps the oldest entries, whatever their priority.
-        {"scheduler.backlog.table.LaneKey": returns(LaneKey(0))},
+        {(table, "LaneKey"): returns(LaneKey(0))},
     ),
     Mechanism(
         "the waiting lane",
         workloads.free_key_behind_spent_rates,
-        {"scheduler.backlog.table.Table._classify": _keep_waiting_batches_in_their_lanes},
+        {Table._classify: _keep_waiting_batches_in_their_lanes},
     ),
     # --- expiry
     Mechanism(
         "tracked deadlines",
         workloads.deadlines_on_a_busy_worker,
-        {"scheduler.finding.deadlines.Deadlines.add": skip},
+        {Deadlines.add: skip},
     ),
     Mechanism(
         "the line for expiry",
         workloads.deadlines_in_a_fleet,
-        {"scheduler.roster.Roster.expiry_rank": returns(0)},
+        {Roster.expiry_rank: returns(0)},
     ),
     Mechanism(
         "leaving out an overdue backlog",
         workloads.deadlines_after_a_weekend,
-        {"scheduler.finding.overdue.Overdue.detect": returns(False)},
+        {Overdue.detect: returns(False)},
     ),
     # --- overload
     Mechanism(
         "the claim margin",
         workloads.overloaded_worker,
-        {"scheduler.backlog.table.Table.demote": skip},
+        {Table.demote: skip},
         profile="aws-slow",
     ),
     Mechanism(
         "the congestion window",
         workloads.spike_on_a_small_server,
-        {"scheduler.remote.congestion.Congestion.note_claim": skip},
+        {Congestion.note_claim: skip},
         profile="aws",
     ),
     # --- shared limits
     Mechanism(
         "idle slots",
         workloads.traffic_under_a_limit,
-        {"scheduler.limits.grants.REMOTE_IDLE_SLOT_SECONDS": 0},
+        {(grants, "REMOTE_IDLE_SLOT_SECONDS"): 0},
     ),
     Mechanism(
         "other kinds first",
         workloads.other_type_behind_spent_rates,
-        {"scheduler.choosing.order.OTHER_KINDS_FIRST_SECONDS": 0},
+        {(order, "OTHER_KINDS_FIRST_SECONDS"): 0},
     ),
     # --- claim bounds
     Mechanism(
         "the bound on urgent claims",
         crashes.exposed_deadlines,
-        {"scheduler.remote.claim_bounds.URGENT_WITHIN_LEASES": 0},
+        {(claim_bounds, "URGENT_WITHIN_LEASES"): 0},
         profile="postgres-far",
     ),
     Mechanism(
         "the bound on started tasks",
         crashes.exposed_results,
-        {"scheduler.remote.claim_bounds.ClaimBounds.allows_start": returns(True)},
+        {ClaimBounds.allows_start: returns(True)},
         profile="postgres-far",
     ),
     Mechanism(
         "the bound on claimed tasks",
         crashes.exposed_claims,
-        {"scheduler.remote.claim_bounds.ClaimBounds.room": _room_as_for_a_large_batch},
+        {ClaimBounds.room: _room_as_for_a_large_batch},
         profile="postgres-far",
     ),
     # --- crashes
     Mechanism(
         "recovered tasks first",
         crashes.crash_in_a_backlog,
-        {"messages.recovered_among": returns([])},
+        {messages.recovered_among: returns([])},
     ),
     Mechanism(
         "the wait for retries",
         crashes.crash_in_a_backlog,
-        {"run.crashes.MAX_RETRY_WAIT_SECONDS": 0},
+        {(run_crashes, "MAX_RETRY_WAIT_SECONDS"): 0},
     ),
     Mechanism(
         "one suspect at a time",
         crashes.exports_beside_a_culprit,
-        {"scheduler.crashes.Suspects.seconds_to_wait": returns(0)},
+        {Suspects.seconds_to_wait: returns(0)},
     ),
     Mechanism(
         "the hold after a suspect's start",
         crashes.traffic_beside_quick_culprits,
-        {"scheduler.crashes.Suspects.begin": _begin_without_hold},
+        {Suspects.begin: _begin_without_hold},
     ),
     Mechanism(
         "the pause between suspects",
         crashes.row_of_suspects,
-        {"scheduler.crashes.Suspects.end": with_altered("_load.monotonic", 0)},
+        {Suspects.end: with_altered("_load.monotonic", 0)},
     ),
     Mechanism(
         "the wait for once-crashed tasks",
         crashes.suspect_beside_a_new_culprit,
-        {"scheduler.crashes.ONE_CRASH_RECHECK_SECONDS": 0},
+        {(scheduler_crashes, "ONE_CRASH_RECHECK_SECONDS"): 0},
     ),
     Mechanism(
         "the head start",
         crashes.traffic_between_crashes,
-        {"scheduler.crashes.HEAD_START_SECONDS": 0},
+        {(scheduler_crashes, "HEAD_START_SECONDS"): 0},
     ),
     Mechanism(
         "renewing the head start",
         crashes.slow_tasks_between_bursts,
-        {"scheduler.crashes.HeadStart.deadline_task_ran": skip},
+        {HeadStart.deadline_task_ran: skip},
     ),
     Mechanism(
         "a burst's hold on once-crashed tasks",
         crashes.quick_tasks_between_bursts,
-        {"scheduler.crashes.CrashWaits.hold_recovered_tasks": skip},
+        {CrashWaits.hold_recovered_tasks: skip},
     ),
     Mechanism(
         "room before a last attempt",
         crashes.task_that_needs_all_memory,
-        {"scheduler.crashes.LONG_TASK_SECONDS": 0},
+        {(scheduler_crashes, "LONG_TASK_SECONDS"): 0},
     ),
     Mechanism(
         "room during a last attempt",
         crashes.task_that_needs_all_memory,
-        {"scheduler.crashes.Suspects.begin": _begin_as_if_not_last_attempt},
+        {Suspects.begin: _begin_as_if_not_last_attempt},
     ),
     Mechanism(
         "running alone after four crashes",
         crashes.culprit_during_a_fifth_attempt,
-        {"scheduler.crashes.must_run_alone": returns(False)},
+        {(scheduler_crashes, "must_run_alone"): returns(False)},
     ),
 )
 

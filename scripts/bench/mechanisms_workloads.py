@@ -15,6 +15,7 @@ from unittest import mock
 
 from buquet import Limit
 from buquet.core import keys
+from buquet.worker.scheduler.backlog import table
 from scripts.bench.settings import Settings
 from tests.fleet.capacity import Queueing
 from tests.fleet.fleet import MONTH, PRICES, Fleet
@@ -90,7 +91,7 @@ def _steady_traffic(
 
 def _table_of(entries: int) -> mock._patch:
     """Shrink the table, so that a backlog which takes little CPU time does not fit into it."""
-    return mock.patch("buquet.worker.scheduler.backlog.table.MAX_CANDIDATES", entries)
+    return mock.patch.object(table, "MAX_CANDIDATES", entries)
 
 
 # --- finding work

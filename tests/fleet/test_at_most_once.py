@@ -6,9 +6,12 @@ import pytest
 
 from buquet import TaskStatus
 from buquet.ledger.ledger import Ledger
+from buquet.worker.run.pool import Pool
+from buquet.worker.scheduler.choosing.groups import Groups
+from buquet.worker.scheduler.limits.rules import Rules
 from tests.fleet.fleet import new_fleet
 from tests.simulation.faults.planting import returns
-from tests.support.planted_faults import RULES, caught
+from tests.support.planted_faults import caught
 
 QUICK = 0.0002
 
@@ -113,19 +116,19 @@ def test_no_task_is_claimed_for_a_thread_that_has_a_hook_to_call(fleet):
 PLANTED_FAULTS = [
     caught(
         "no copy is kept",
-        "worker.scheduler.choosing.groups.Groups.keeps_copy",
+        Groups.keeps_copy,
         returns(False),
         test_backlog_takes_about_one_write_per_task,
     ),
     caught(
         "tasks without retries are prefetched",
-        f"{RULES}.needs_free_thread",
+        Rules.needs_free_thread,
         returns(False),
         test_no_more_tasks_are_claimed_than_there_are_threads,
     ),
     caught(
         "a claim waits for hooks",
-        "worker.run.pool.Pool._may_claim_next",
+        Pool._may_claim_next,
         returns(True),
         test_no_task_is_claimed_for_a_thread_that_has_a_hook_to_call,
     ),

@@ -8,9 +8,10 @@ from unittest import mock
 import pytest
 
 from buquet.worker.scheduler.backlog import ready_queue, table
+from buquet.worker.scheduler.backlog.ready_queue import ReadyQueue
 from tests.simulation.faults.planting import altered, with_altered
 from tests.simulation.run import run_seed
-from tests.support.planted_faults import QUEUE, caught
+from tests.support.planted_faults import caught
 
 
 def places(queue):
@@ -92,13 +93,13 @@ def _whatever_the_deadline(remove_reorderable, queue, now):
 PLANTED_FAULTS = [
     caught(
         "a batch keeps its place as its deadline nears",
-        f"{QUEUE}.ReadyQueue.remove_reorderable",
+        ReadyQueue.remove_reorderable,
         _whatever_the_deadline,
         test_cached_order_is_correct_with_near_deadlines_and_stuck_peer,
     ),
     caught(
         "a batch keeps its place when it is overtaken",
-        f"{QUEUE}.ReadyQueue.remove_reorderable",
+        ReadyQueue.remove_reorderable,
         with_altered("_reached_due_times", [{}]),
         test_cached_order_is_correct_with_near_deadlines_and_stuck_peer,
     ),

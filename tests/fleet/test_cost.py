@@ -7,9 +7,12 @@ from datetime import timedelta
 
 import pytest
 
+from buquet.worker.scheduler.finding.scans import Scans
+from buquet.worker.scheduler.remote.hints import ClaimHints
+from buquet.worker.scheduler.roster import FleetPosition
 from tests.fleet.fleet import PRICES, measure, without_journal
 from tests.simulation.faults.planting import returns, with_altered
-from tests.support.planted_faults import ROSTER, SCANS, caught
+from tests.support.planted_faults import caught
 
 HEAVY = pytest.mark.heavy
 
@@ -109,7 +112,7 @@ def test_nobody_reads_a_task_before_it_is_due(fleet):
 PLANTED_FAULTS = [
     caught(
         "all workers poll in the same turn",
-        f"{ROSTER}.FleetPosition.next_turn_to_poll",
+        FleetPosition.next_turn_to_poll,
         with_altered("rank", 0),
         test_steady_traffic_costs_the_same_for_any_fleet,
         workers=4,
@@ -117,13 +120,13 @@ PLANTED_FAULTS = [
     ),
     caught(
         "each worker owns every batch",
-        f"{ROSTER}.FleetPosition.owns",
+        FleetPosition.owns,
         returns(True),
         test_workers_divide_a_backlog,
     ),
     caught(
         "claims give no hints",
-        "worker.scheduler.remote.hints.ClaimHints.encode",
+        ClaimHints.encode,
         returns(""),
         test_steady_traffic_costs_the_same_for_any_fleet,
         workers=16,
@@ -131,7 +134,7 @@ PLANTED_FAULTS = [
     ),
     caught(
         "every worker wakes for a delayed task",
-        f"{SCANS}._is_for_peer",
+        Scans._is_for_peer,
         with_altered("_is_remote", False),
         test_delayed_task_does_not_wake_every_worker,
     ),

@@ -9,13 +9,14 @@ import pytest
 from attrs import evolve
 
 from buquet import Limit, TaskStatus, Worker
+from buquet.worker.run import crashes as run_crashes
+from buquet.worker.scheduler import crashes
+from buquet.worker.scheduler.crashes import CrashWaits, HeadStart, Suspects
 from tests.fleet.crashes import Cron, Supervisor, submit_suspect
 from tests.fleet.fleet import new_fleet
 from tests.simulation.faults.planting import returns, with_altered
 from tests.support.marks import heavy
 from tests.support.planted_faults import caught
-
-CRASHES = "worker.scheduler.crashes"
 
 
 @pytest.fixture(params=["aws", heavy("sqlite")])
@@ -303,8 +304,8 @@ def test_long_suspect_holds_back_only_other_suspects_and_they_wait_quietly(fleet
 def test_a_row_of_suspects_leaves_time_for_other_tasks(fleet):
     suspect_ids = [fleet.submit(4) for _ in range(8)]
     supervisor = Supervisor(fleet)
-    for crashes in (1, 2):
-        run_until_starts(fleet, 8 * crashes)
+    for count in (1, 2):
+        run_until_starts(fleet, 8 * count)
         supervisor.kill()
 
     stream_ids = fleet.traffic(5, 60, ttl=15)
@@ -388,82 +389,82 @@ def test_burst_runs_recovered_tasks_before_a_backlog_without_deadlines(fleet, co
     [
         caught(
             "a suspect stops its worker",
-            f"{CRASHES}.HOLD_SECONDS",
+            (crashes, "HOLD_SECONDS"),
             3600,
             test_long_suspect_holds_back_only_other_suspects_and_they_wait_quietly,
         ),
         caught(
             "suspects run together",
-            f"{CRASHES}.Suspects.seconds_to_wait",
+            Suspects.seconds_to_wait,
             returns(0),
             test_culprit_fails_and_all_bystanders_complete,
             seconds=40,
         ),
         caught(
             "one suspect follows another immediately",
-            f"{CRASHES}.Suspects.end",
+            Suspects.end,
             with_altered("_load.monotonic", 0),
             test_a_row_of_suspects_leaves_time_for_other_tasks,
         ),
         caught(
             "other tasks get no head start",
-            f"{CRASHES}.HEAD_START_SECONDS",
+            (crashes, "HEAD_START_SECONDS"),
             0,
             test_bursts_run_other_tasks_between_crashes,
         ),
         caught(
             "a suspect waits for the head start of one short run after another",
-            f"{CRASHES}.MAX_WAIT_ACROSS_RUNS_SECONDS",
+            (crashes, "MAX_WAIT_ACROSS_RUNS_SECONDS"),
             3600,
             test_suspect_runs_although_each_worker_reaches_its_memory_limit_early,
         ),
         caught(
             "a burst gives no head start after one crash",
-            f"{CRASHES}.CrashWaits.hold_recovered_tasks",
+            CrashWaits.hold_recovered_tasks,
             returns(None),
             test_bursts_run_other_tasks_between_crashes,
             threads=1,
         ),
         caught(
             "the head start ends before the tasks with deadlines have run",
-            f"{CRASHES}.HeadStart.deadline_task_ran",
+            HeadStart.deadline_task_ran,
             returns(None),
             test_bursts_run_other_tasks_between_crashes,
             seconds=3,
         ),
         caught(
             "a suspect starts beside a task that has crashed once",
-            f"{CRASHES}.ONE_CRASH_RECHECK_SECONDS",
+            (crashes, "ONE_CRASH_RECHECK_SECONDS"),
             0,
             test_suspect_waits_for_a_task_that_has_crashed_once,
         ),
         caught(
             "a last attempt starts beside running tasks",
-            f"{CRASHES}.LONG_TASK_SECONDS",
+            (crashes, "LONG_TASK_SECONDS"),
             0,
             test_task_that_fits_in_memory_only_alone_completes,
         ),
         caught(
             "tasks without a deadline start beside a last attempt",
-            f"{CRASHES}.Suspects.begin",
+            Suspects.begin,
             lambda begin, suspects, task: begin(suspects, evolve(task, max_retries=100)),
             test_task_that_fits_in_memory_only_alone_completes,
         ),
         caught(
             "tasks without a deadline wait for all of a last attempt",
-            f"{CRASHES}.LAST_ATTEMPT_MARGIN_SECONDS",
+            (crashes, "LAST_ATTEMPT_MARGIN_SECONDS"),
             math.inf,
             test_wait_for_a_last_attempt_ends_a_minute_after_its_earliest_crash,
         ),
         caught(
             "the wait for a last attempt ignores when it crashed before",
-            f"{CRASHES}._shortest_crashed_attempt",
+            crashes._shortest_crashed_attempt,
             returns(0),
             test_wait_for_a_last_attempt_ends_a_minute_after_its_earliest_crash,
         ),
         caught(
             "a replacement doesn't wait for the retry delay",
-            "worker.run.crashes.MAX_RETRY_WAIT_SECONDS",
+            (run_crashes, "MAX_RETRY_WAIT_SECONDS"),
             0,
             test_recovered_tasks_go_before_a_long_backlog,
         ),

@@ -8,6 +8,11 @@ import pytest
 
 from buquet import PermanentError, Queue, Sweeper, TaskStatus
 from buquet.core.keys import lock_key
+from buquet.sweeper import choosing
+from buquet.worker.claim.chores import Chores
+from buquet.worker.dependency_checks import DependencyChecks
+from buquet.worker.run import crashes
+from buquet.worker.run.run import Run
 from tests.fleet.fleet import new_fleet
 from tests.simulation.engine import Process
 from tests.simulation.faults.planting import returns, skip, with_altered
@@ -343,40 +348,40 @@ SAME_MACHINE = test_replacement_on_the_same_machine_starts_the_dependents
     [
         caught(
             "the lock file doesn't name queued checks",
-            "worker.run.run.Run._holdings",
+            Run._holdings,
             _without_queued_checks,
             SAME_MACHINE,
             workflow=fan_out,
         ),
         caught(
             "the lock file doesn't name running checks",
-            "worker.dependency_checks.DependencyChecks.queued_and_running",
+            DependencyChecks.queued_and_running,
             _without_running_checks,
             SAME_MACHINE,
             workflow=cascade,
         ),
         caught(
             "a check doesn't update the lock file",
-            "worker.claim.chores.Chores.do",
+            Chores.do,
             with_altered("_context.lock_file.update", skip),
             SAME_MACHINE,
             workflow=cascade,
         ),
         caught(
             "a replacement doesn't record the checks that it inherits",
-            "worker.run.crashes._recover_tasks",
+            crashes._recover_tasks,
             with_altered("lock_file.update", skip),
             test_dependents_start_although_the_replacement_dies_as_it_deletes_the_lock_file,
         ),
         caught(
             "a sweep ignores deaths",
-            "sweeper.choosing._is_unchecked_since_a_death",
+            choosing._is_unchecked_since_a_death,
             returns(False),
             test_sweeper_checks_a_batch_again_that_it_read_just_before_the_death,
         ),
         caught(
             "a dead worker's record makes sweeps read every blocked batch",
-            "sweeper.choosing._is_unchecked_since_a_death",
+            choosing._is_unchecked_since_a_death,
             lambda _, state, *__: bool(state.read_lapsed_workers()),
             test_sweep_from_cron_checks_only_the_batches_that_predate_a_death,
         ),

@@ -6,10 +6,14 @@ from datetime import timedelta
 import pytest
 
 from buquet import Queue, RetryPolicy
+from buquet.core import doorbell
+from buquet.ledger import doorbell as ledger_doorbell
+from buquet.worker.scheduler.finding import rings
+from buquet.worker.scheduler.finding.rings import Rings
 from tests.fleet.fleet import CLAIM, POLL_MAX, PRICES, measure
 from tests.simulation.faults.planting import returns
 from tests.support.marks import heavy
-from tests.support.planted_faults import RINGS, caught
+from tests.support.planted_faults import caught
 
 DAY = 86400
 
@@ -212,26 +216,26 @@ def test_a_worker_that_has_just_had_work_is_quicker_than_an_idle_one(quiet, poll
 PLANTED_FAULTS = [
     caught(
         "an idle worker does not rely on the doorbell",
-        f"{RINGS}.Rings.covered_until",
+        Rings.covered_until,
         returns(math.inf),
         test_monthly_cost_of_idle_fleet,
         workers=4,
     ),
     caught(
         "no poll after a cover's end",
-        f"{RINGS}.Rings.covered_until",
+        Rings.covered_until,
         returns(0.0),
         test_task_submitted_in_ring_window_starts_when_it_ends,
     ),
     caught(
         "no ring covers later entries",
-        "core.doorbell.MAX_COVER_SECONDS",
+        (doorbell, "MAX_COVER_SECONDS"),
         0,
         test_rings_cost_a_busy_queue_next_to_nothing,
     ),
     caught(
         "each ring on a busy queue makes all workers poll",
-        f"{RINGS}.RINGING_UNTIL_BUSY_SECONDS",
+        (rings, "RINGING_UNTIL_BUSY_SECONDS"),
         math.inf,
         test_producers_without_full_doorbell_use_add_little_cost_or_latency,
         workers=4,
@@ -239,14 +243,14 @@ PLANTED_FAULTS = [
     ),
     caught(
         "a denied ring is repeated",
-        "ledger.doorbell.PAUSE_AFTER_REFUSAL_SECONDS",
+        (ledger_doorbell, "PAUSE_AFTER_REFUSAL_SECONDS"),
         0,
         test_producers_without_full_doorbell_use_add_little_cost_or_latency,
         producer={"denied": ["get", "put"], "producers": 16},
     ),
     caught(
         "a delayed task is left to a peer that has not heard of it",
-        f"{RINGS}.Rings.is_silent_since",
+        Rings.is_silent_since,
         returns(False),
         test_the_worker_on_watch_rings_for_a_delayed_task_that_it_leaves_to_a_peer,
     ),

@@ -9,9 +9,11 @@ import pytest
 from buquet import RetryableError, Sweeper
 from buquet.client.submit import build, insert
 from buquet.core.codec import decode_batch
+from buquet.worker.scheduler.finding.deadlines import Deadlines
+from buquet.worker.scheduler.roster import Roster
 from tests.fleet.fleet import POLL_MAX
 from tests.simulation.faults.planting import returns
-from tests.support.planted_faults import ROSTER, caught
+from tests.support.planted_faults import caught
 
 HEAVY = pytest.mark.heavy
 
@@ -371,13 +373,13 @@ def test_deadlines_hold_with_fair(fair_fleet, test, arguments):
 PLANTED_FAULTS = [
     caught(
         "all workers expire a batch at the same time",
-        f"{ROSTER}.Roster.expiry_rank",
+        Roster.expiry_rank,
         returns(0),
         test_mass_expiry_delays_no_start_and_is_written_once,
     ),
     caught(
         "the deadlines of entries that are gone are kept",
-        "worker.scheduler.finding.deadlines.Deadlines.remove_unlisted",
+        Deadlines.remove_unlisted,
         returns(None),
         test_the_deadline_of_a_task_that_has_ended_costs_no_read,
     ),

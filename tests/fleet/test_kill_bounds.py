@@ -7,13 +7,16 @@ import pytest
 
 from buquet import RescheduleError
 from buquet.core import keys
+from buquet.worker.claim import write
+from buquet.worker.scheduler.in_flight import InFlight
+from buquet.worker.scheduler.remote import claim_bounds
+from buquet.worker.scheduler.remote.claim_bounds import ClaimBounds
 from tests.fleet.exposure import Exposure
 from tests.fleet.fleet import new_fleet
 from tests.simulation.faults.planting import altered, returns, skip
 from tests.support.marks import heavy
 from tests.support.planted_faults import caught
 
-BOUNDS = "worker.scheduler.remote.claim_bounds"
 QUICK = 0.001
 
 with_and_without_slow_hook = pytest.mark.parametrize("hook_seconds", [0, 0.2])
@@ -129,8 +132,8 @@ def test_batch_with_one_due_task_is_not_read_while_there_is_no_room(fleet, monke
     fleet.handler = reschedule_once
     fleet.submit_batch([-1 - 0.02 * number for number in range(20)], priority=1)
     submit_backlog(fleet, 700)
-    monkeypatch.setattr(f"buquet.{BOUNDS}.STARTED_PER_THREAD", 1)
-    monkeypatch.setattr(f"buquet.{BOUNDS}.MIN_STARTED", 1)
+    monkeypatch.setattr(claim_bounds, "STARTED_PER_THREAD", 1)
+    monkeypatch.setattr(claim_bounds, "MIN_STARTED", 1)
 
     fleet.start()
     fleet.finish()  # the simulation reports a thread that spins
@@ -203,41 +206,41 @@ def test_kill_harms_at_most_65_other_tasks_per_thread(profile, batch_size, secon
     [
         caught(
             "no deadline counts as near",
-            f"{BOUNDS}.URGENT_WITHIN_LEASES",
+            (claim_bounds, "URGENT_WITHIN_LEASES"),
             0,
             test_postgres_worker_holds_two_urgent_tasks_per_thread,
         ),
         caught(
             "a write claims more of a batch than there is room for",
-            f"{BOUNDS}.ClaimBounds.room",
+            ClaimBounds.room,
             lambda room, *arguments, **options: room(*arguments, **options) and math.inf,
             test_postgres_worker_holds_two_urgent_tasks_per_thread,
             batch_size=100,
         ),
         caught(
             "results that have lost a race no longer count",
-            f"{BOUNDS}.ClaimBounds.add_again",
+            InFlight.add_again,
             skip,
             test_results_that_lose_races_add_at_most_sixteen_urgent_tasks,
             change="add dependent",
         ),
         caught(
             "results are replaced beyond the bound",
-            f"{BOUNDS}.ClaimBounds.is_exceeded",
+            ClaimBounds.is_exceeded,
             returns(False),
             test_results_that_lose_races_add_at_most_sixteen_urgent_tasks,
             change="add dependent",
         ),
         caught(
             "any number of results wait for their write",
-            f"{BOUNDS}.ClaimBounds.allows_start",
+            ClaimBounds.allows_start,
             returns(True),
             test_kill_on_postgres_harms_a_few_dozen_single_tasks,
             threads=8,
         ),
         caught(
             "results keep their room after a failed write",
-            "worker.claim.write._handle_error",
+            write._handle_error,
             lambda handle, context, write: handle(
                 altered(context, "dispatcher.stop_counting", skip), write
             ),
@@ -245,7 +248,7 @@ def test_kill_harms_at_most_65_other_tasks_per_thread(profile, batch_size, secon
         ),
         caught(
             "batches are read although there is no room",
-            f"{BOUNDS}.ClaimBounds.has_room_to_read",
+            ClaimBounds.has_room_to_read,
             returns(True),
             test_urgent_tasks_are_read_once_and_share_their_requests,
         ),

@@ -6,7 +6,9 @@ from unittest import mock
 import pytest
 
 from buquet import PermanentError
+from buquet.events.hooks import HookRunner
 from buquet.worker.claim.claimed_batch import MAX_ALERTS_IN_A_ROW
+from buquet.worker.run.run import Run
 from tests.fleet.fleet import new_fleet
 from tests.simulation.faults.planting import returns
 from tests.support.planted_faults import caught
@@ -162,13 +164,13 @@ def test_burst_runs_the_task_that_a_slow_late_hook_submits(fleet):
     [
         caught(
             "hooks wait for the pool",
-            "events.hooks.HookRunner.oldest_pending",
+            HookRunner.oldest_pending,
             returns(None),
             test_hook_and_log_line_come_while_slow_tasks_take_every_thread,
         ),
         caught(
             "a burst doesn't wait for a hook thread",
-            "worker.run.run.Run._has_hooks_running_outside_pool",
+            Run._has_hooks_running_outside_pool,
             returns(False),
             test_burst_runs_the_task_that_a_slow_late_hook_submits,
         ),

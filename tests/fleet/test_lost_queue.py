@@ -7,12 +7,12 @@ import pytest
 from buquet import Registry, Sweeper
 from buquet.core import keys
 from buquet.store import walk
+from buquet.worker.run.lost_queue import LostQueue
 from tests.fleet.fleet import new_fleet
 from tests.simulation.faults.planting import returns
 from tests.support.planted_faults import caught
 
 LEASE_SECONDS = 60
-LOST_QUEUE = "worker.run.lost_queue.LostQueue"
 
 
 @pytest.fixture
@@ -119,13 +119,13 @@ def test_long_suspension_raises_no_alarm_and_undoes_no_deploy(fleet, alarms, sch
     [
         caught(
             "a missing record is ignored",
-            f"{LOST_QUEUE}.record_missing",
+            LostQueue.record_missing,
             returns(None),
             test_each_worker_reports_each_loss_once_and_schedules_resume,
         ),
         caught(
             "a lapsed lease counts as valid",
-            f"{LOST_QUEUE}.record_missing",
+            LostQueue.record_missing,
             lambda record_missing, lost_queue, _: record_missing(lost_queue, had_lease=True),
             test_long_suspension_raises_no_alarm_and_undoes_no_deploy,
         ),

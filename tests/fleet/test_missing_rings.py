@@ -8,8 +8,10 @@ from attrs import evolve
 
 from buquet import StoreUnavailable
 from buquet.core.keys import DOORBELL
+from buquet.worker.scheduler import roster
+from buquet.worker.scheduler.finding import remote_pace
 from tests.fleet.fleet import CLAIM, POLL_MAX, measure
-from tests.support.planted_faults import ROSTER, caught
+from tests.support.planted_faults import caught
 
 
 def longest_wait(fleet, task_type="work", *, tasks=1, takes=0):
@@ -156,26 +158,26 @@ def _with_peers_taken_for(**fields):
 PLANTED_FAULTS = [
     caught(
         "workers of other types are relied on",
-        f"{ROSTER}._watches",
+        roster._watches,
         _with_peers_taken_for(task_types=("a", "b", "c", "rare")),
         test_workers_of_each_type_find_task_within_poll_max,
         task_type="rare",
     ),
     caught(
         "workers of older releases are relied on",
-        f"{ROSTER}._watches",
+        roster._watches,
         _with_peers_taken_for(poll_max=5),
         test_worker_does_not_rely_on_peers_with_different_poll_max,
     ),
     caught(
         "an idle worker never notices that peers have left",
-        f"{ROSTER}.IDLE_ROSTER_REFRESH_SECONDS",
+        (roster, "IDLE_ROSTER_REFRESH_SECONDS"),
         3600,
         test_polling_turns_of_departed_workers_are_taken_over,
     ),
     caught(
         "a task without a ring is not followed up",
-        "worker.scheduler.finding.remote_pace.FOLLOW_UP_POLL_FACTOR",
+        (remote_pace, "FOLLOW_UP_POLL_FACTOR"),
         -1,
         test_steady_traffic_without_rings_is_prompt_and_cheap,
     ),

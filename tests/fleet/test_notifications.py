@@ -9,6 +9,7 @@ from attrs import evolve
 
 from buquet.core.keys import READY
 from buquet.worker.messages import Announcement
+from buquet.worker.scheduler.scheduler import Scheduler
 from tests.fleet.fleet import CLAIM, POLL_MAX, new_fleet
 from tests.simulation.faults.planting import Fault, returns, with_altered
 from tests.simulation.notifications import garble
@@ -166,10 +167,13 @@ def test_listening_costs_an_idle_worker_no_requests():
     assert idle_requests(listens=True) <= idle_requests(listens=False)
 
 
-ANNOUNCED = "worker.scheduler.scheduler.Scheduler.entries_announced"
 PLANTED_FAULTS = [
-    Fault("notifications are ignored", ANNOUNCED, returns(Announcement())),
-    Fault("every worker polls", ANNOUNCED, with_altered("_roster.expiry_rank", returns(0))),
+    Fault("notifications are ignored", Scheduler.entries_announced, returns(Announcement())),
+    Fault(
+        "every worker polls",
+        Scheduler.entries_announced,
+        with_altered("_roster.expiry_rank", returns(0)),
+    ),
 ]
 
 

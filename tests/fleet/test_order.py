@@ -5,11 +5,15 @@ from itertools import groupby
 
 import pytest
 
-from buquet.worker.scheduler.backlog import table
+from buquet.worker.scheduler.backlog import ready_queue, table
+from buquet.worker.scheduler.backlog.ready_queue import ReadyQueue
+from buquet.worker.scheduler.backlog.refills import Refills
+from buquet.worker.scheduler.choosing import old_task_quota
+from buquet.worker.scheduler.choosing.order import Order
 from tests.fleet.fleet import CLAIM, POLL_MAX
 from tests.simulation.faults.planting import returns, with_altered
 from tests.support.marks import heavy
-from tests.support.planted_faults import ORDER, QUEUE, QUOTA, REFILLS, caught
+from tests.support.planted_faults import caught
 
 
 @pytest.mark.heavy
@@ -215,38 +219,38 @@ def _without_hidden_tasks(assess_deadline_risk, queue, backlog, *rest):
 PLANTED_FAULTS = [
     caught(
         "priorities are ignored",
-        f"{QUEUE}.HeapItem",
+        (ready_queue, "HeapItem"),
         lambda place, priority, *rest: place(0, *rest),
         test_busy_worker_keeps_polling_for_urgent_tasks,
     ),
     caught(
         "tasks at risk take every start",
-        f"{QUOTA}.URGENT_PER_OLD",
+        (old_task_quota, "URGENT_PER_OLD"),
         300,
         test_near_deadline_tasks_get_three_of_four_starts_in_deadline_order,
     ),
     caught(
         "tasks beyond a cut put no deadline at risk",
-        f"{QUEUE}.ReadyQueue.assess_deadline_risk",
+        ReadyQueue.assess_deadline_risk,
         _without_hidden_tasks,
         test_urgent_task_takes_the_next_free_thread,
     ),
     caught(
         "batches that were left behind stay behind",
-        f"{QUEUE}.ReadyQueue._ownership_tier",
+        ReadyQueue._ownership_tier,
         with_altered("_reached_due_times", [{}]),
         test_a_rare_type_in_the_share_of_a_stuck_worker_is_not_left_behind,
     ),
     caught(
         "a refill does not begin at the cut",
-        f"{REFILLS}.begin",
+        Refills.begin,
         _from_the_present,
         test_a_backlog_runs_oldest_first,
         apart=0.3,
     ),
     caught(
         "lower priorities do not wait for a refill",
-        f"{ORDER}.Order._is_refill_worth_waiting_for",
+        Order._is_refill_worth_waiting_for,
         returns(False),
         test_lower_priorities_wait_while_more_of_a_higher_one_is_listed,
     ),

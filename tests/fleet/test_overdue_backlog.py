@@ -8,12 +8,17 @@ import pytest
 
 from buquet import StoreUnavailable, TaskStatus
 from buquet.core import keys
+from buquet.events.reporter import Reporter
+from buquet.ledger.lock import Lock
+from buquet.worker.scheduler.finding.overdue import Overdue
+from buquet.worker.scheduler.finding.scans import Scans
+from buquet.worker.scheduler.scheduler import Scheduler
 from tests.fleet.fleet import new_fleet
 from tests.fleet.overload import bounded_fan_outs
 from tests.fleet.weekend import Monday, submit_overdue
 from tests.simulation.faults.planting import returns, skip, with_altered
 from tests.support.marks import heavy
-from tests.support.planted_faults import SCANS, caught
+from tests.support.planted_faults import caught
 
 SIZES = [("far", 1500), heavy("aws", 10_000)]
 """Backlogs that take a sweep nearly three minutes."""
@@ -224,32 +229,32 @@ def test_sweep_fails_soon_if_postgres_goes_down_during_a_catch_up(fault):
     [
         caught(
             "every process catches up",
-            "ledger.lock.Lock.try_acquire",
+            Lock.try_acquire,
             returns(True),
             test_workers_cost_about_as_much_as_one_sweep_and_put_new_tasks_first,
         ),
         caught(
             "the backlog stays in the scheduler",
-            "worker.scheduler.finding.overdue.Overdue.contains",
+            Overdue.contains,
             returns(False),
             test_slow_hooks_of_the_backlog_make_way_for_new_expiries,
         ),
         caught(
             "the batches that survive a catch-up are not listed again",
-            "worker.scheduler.finding.finder.Finder.caught_up",
+            Scheduler.caught_up,
             with_altered("_scans.ensure_look_back_by", skip),
             test_live_task_in_an_overdue_batch_waits_only_for_a_backlog_of_batches,
             size=2,
         ),
         caught(
             "hooks give no priority",
-            "events.reporter.Reporter.has_any_expiry_hooks",
+            Reporter.has_any_expiry_hooks,
             returns(False),
             test_worker_with_a_hook_takes_the_backlog_from_a_sweep_without_one,
         ),
         caught(
             "the first poll covers only the last seconds",
-            f"{SCANS}._short_poll_start",
+            Scans._short_poll_start,
             lambda start, scans, _watermark: start(scans, 0),
             test_new_worker_finds_recent_tasks_before_its_first_scan_reaches_them,
         ),

@@ -10,13 +10,15 @@ import pytest
 from buquet import Limit
 from buquet.client.submit import insert
 from buquet.ledger import payloads
+from buquet.worker.scheduler import scheduler
 from buquet.worker.scheduler.backlog import table
+from buquet.worker.scheduler.backlog.table import Table
 from buquet.worker.scheduler.finding import deadlines
 from tests.fleet.fleet import new_fleet
 from tests.fleet.overload import App, Workload
 from tests.simulation.faults.planting import skip
 from tests.support.marks import heavy
-from tests.support.planted_faults import TABLE, caught
+from tests.support.planted_faults import caught
 
 WORKLOADS = {
     "aws": Workload("aws", 22),
@@ -167,13 +169,13 @@ def test_backlog_that_exceeds_the_table_keeps_throughput_in_bounded_memory(slow_
 PLANTED_FAULTS = [
     caught(
         "tasks that are about to expire go first",
-        f"{TABLE}.demote",
+        Table.demote,
         skip,
         test_ttl_keeps_throughput,
     ),
     caught(
         "a batch stays demoted for the whole overload",
-        "worker.scheduler.scheduler.MAX_DEMOTION_SECONDS",
+        (scheduler, "MAX_DEMOTION_SECONDS"),
         math.inf,
         test_task_without_a_deadline_runs_although_its_batch_was_demoted,
         sweep_interval=None,

@@ -7,10 +7,14 @@ import pytest
 
 from buquet import StoreUnavailable, Sweeper
 from buquet.core import index, keys
+from buquet.worker.claim import read
+from buquet.worker.run.threads import Threads
+from buquet.worker.scheduler.backlog.table import Table
+from buquet.worker.scheduler.finding.scans import Scans
 from buquet.worker.scheduler.remote.hints import ClaimHints, _hash_entry_key
 from tests.fleet.fleet import CLAIM, POLL_MAX
 from tests.simulation.faults.planting import with_altered
-from tests.support.planted_faults import SCANS, TABLE, caught
+from tests.support.planted_faults import caught
 
 
 @pytest.mark.parametrize(("rate", "seconds"), [(0.3, 30), (4, 10)])
@@ -142,26 +146,26 @@ def _as_already_held(read, context, candidate, *rest, **options):
 PLANTED_FAULTS = [
     caught(
         "a long backlog is never reviewed",
-        f"{SCANS}.due_at",
+        Scans.due_at,
         with_altered("has_long_backlog", False),
         test_a_slow_submit_is_found_beside_a_backlog_of_others,
     ),
     caught(
         "scans run in the poll loop",
-        "worker.run.threads.Threads.start_scan",
+        Threads.start_scan,
         lambda _original, threads, scan: scan(),
         test_recent_tasks_run_if_scan_of_old_entries_fails_or_is_slow,
         seconds=25,
     ),
     caught(
         "a batch that is held is not read again for a new entry",
-        "worker.claim.read._read_claimable_batch",
+        read._read_claimable_batch,
         _as_already_held,
         test_replayed_task_in_a_running_batch_starts_within_poll_max,
     ),
     caught(
         "a hint is believed for ever",
-        f"{TABLE}.apply_claim_hints",
+        Table.apply_claim_hints,
         _for_ever,
         test_wrong_claim_hint_delays_task_by_about_half_a_lease,
     ),

@@ -5,6 +5,8 @@ from unittest import mock
 import pytest
 
 from buquet import TaskStatus
+from buquet.core.commit import Commit
+from buquet.worker.dependency_checks import DependencyChecks
 from tests.fleet.fleet import new_fleet
 from tests.simulation.faults.planting import returns
 from tests.support.planted_faults import caught
@@ -153,25 +155,25 @@ def _with_every_unblocking_undone(is_durable, commit):
     [
         caught(
             "a new worker doesn't check the batches from before the boot",
-            "worker.dependency_checks.DependencyChecks.note_page",
+            DependencyChecks.note_page,
             _without_uptime,
             test_new_worker_runs_a_dependent_that_is_blocked_again,
         ),
         caught(
             "a new worker checks all batches after a clean reboot too",
-            "worker.dependency_checks.DependencyChecks._may_predate_power_cut",
+            DependencyChecks._may_predate_power_cut,
             returns(True),
             test_new_workers_read_no_blocked_batch_after_a_clean_reboot,
         ),
         caught(
             "unblocking a delayed task doesn't wait for the disk",
-            "core.commit.Commit.is_durable",
+            Commit.is_durable,
             _with_every_unblocking_undone,
             test_delayed_dependent_starts_on_time,
         ),
         caught(
             "unblocking a task with a deadline doesn't wait for the disk",
-            "core.commit.Commit.is_durable",
+            Commit.is_durable,
             _with_every_unblocking_undone,
             test_dependent_meets_its_deadline_if_the_disk_moves_to_a_running_machine,
         ),

@@ -6,15 +6,18 @@ import pytest
 
 from buquet import TaskStatus
 from buquet.core import keys
+from buquet.worker.claim import results, write
+from buquet.worker.scheduler.backlog.round_robin import RoundRobin
+from buquet.worker.scheduler.choosing.read_ahead import ReadAhead
+from buquet.worker.scheduler.remote.risky_reads import RiskyReads
 from tests.fleet.database import ROUND_TRIP_SECONDS
 from tests.fleet.fleet import new_fleet
 from tests.fleet.tenants import Site
 from tests.simulation.faults.planting import returns, with_altered
-from tests.support.planted_faults import READ_AHEAD, RISKY_READS, ROUND_ROBIN, caught
+from tests.support.planted_faults import caught
 
 QUICK = 0.0002
 ROUND_TRIP = ROUND_TRIP_SECONDS["postgres-far"]
-RESULTS = "worker.claim.results"
 
 
 @pytest.fixture
@@ -126,7 +129,7 @@ def test_groups_merge_again_after_slow_tasks_have_split_them(fleet):
 def test_other_backlogs_are_not_read_ahead(fleet, options):
     submit_backlog(fleet, 300, **options)
 
-    with mock.patch(f"buquet.{READ_AHEAD}.end", autospec=True) as end_read:
+    with mock.patch.object(ReadAhead, "end", autospec=True) as end_read:
         fleet.start()
         fleet.finish()
 
@@ -295,43 +298,43 @@ def retry_lost_races(try_commit, context, writes, **options):
     [
         caught(
             "nothing is read ahead",
-            f"{READ_AHEAD}.begin",
+            ReadAhead.begin,
             returns([]),
             test_two_tasks_per_thread_take_under_two_round_trips,
         ),
         caught(
             "tenants' batches aren't read ahead",
-            f"{ROUND_ROBIN}.RoundRobin.next_heaps",
+            RoundRobin.next_heaps,
             returns([]),
             test_tenants_take_as_few_round_trips,
         ),
         caught(
             "a peer's share is read ahead after lost races",
-            f"{RISKY_READS}.would_waste_copy",
+            RiskyReads.would_waste_copy,
             with_altered("_peers_are_active_until", 0),
             test_workers_rarely_race_for_a_live_peers_share,
         ),
         caught(
             "small groups never merge",
-            f"{RESULTS}._seconds_to_wait",
+            results._seconds_to_wait,
             with_altered("dispatcher.writing_threads", 0),
             test_groups_merge_again_after_slow_tasks_have_split_them,
         ),
         caught(
             "an outdated copy's claim is tried again",
-            "worker.claim.write._try_commit",
+            write._try_commit,
             retry_lost_races,
             test_task_that_is_replaced_after_its_read_runs_last_with_its_new_input,
         ),
         caught(
             "claims from copies take the thread of a batch that is being read",
-            f"{READ_AHEAD}._may_use_copies",
+            ReadAhead._may_use_copies,
             returns(True),
             test_slow_task_gets_a_thread_among_older_and_newer_quick_ones,
         ),
         caught(
             "replacements go before chores",
-            f"{RESULTS}._write_and_replace",
+            results._write_and_replace,
             with_altered("dispatcher.has_chores", returns(False)),
             test_dependents_do_not_wait_for_the_backlog,
         ),

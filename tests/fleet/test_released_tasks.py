@@ -4,11 +4,14 @@ from datetime import timedelta
 
 import pytest
 
+from buquet.core import index, transitions
 from buquet.core.transitions import release
-from buquet.worker.scheduler.backlog import table
+from buquet.worker import jobs
+from buquet.worker.scheduler.backlog import lanes, table
+from buquet.worker.scheduler.backlog.ready_queue import ReadyQueue
 from tests.fleet.fleet import new_fleet
 from tests.support.marks import heavy
-from tests.support.planted_faults import QUEUE, caught
+from tests.support.planted_faults import caught
 
 QUICK = 0.001
 
@@ -33,7 +36,7 @@ def most_overtaken(fleet, task_ids):
 def stop_while_prefetching(fleet):
     """Stop the first worker as soon as it has a few prefetched tasks."""
     worker = fleet.workers[0]
-    while len(fleet.waits) < 20 or len(worker._run.dispatcher._claimed) < 5:
+    while len(fleet.waits) < 20 or len(worker._run.dispatcher._scheduler.waiting_claims()) < 5:
         assert fleet.ended < fleet.submitted
         fleet.run(0.001)
     fleet.engine.start(fleet.processes[0], "stop", worker.stop)
@@ -141,31 +144,31 @@ def test_released_task_that_expires_has_not_run(fleet):
     [
         caught(
             "a released task gets a new due time",
-            "core.transitions.release_unstarted",
+            transitions.release_unstarted,
             lambda _original, task, facts: release(task, facts),
             test_tasks_keep_their_place_behind_slow_tasks,
         ),
         caught(
             "a released task's entry doesn't show its wait",
-            "core.index.tail_with_wait",
+            (index, "tail_with_wait"),
             lambda _original, tail, _wait: tail,
             test_tasks_keep_their_place_after_a_deploy,
         ),
         caught(
             "released tasks are truncated with the backlog",
-            "worker.scheduler.backlog.lanes.RELEASED",
+            (lanes, "RELEASED"),
             0,
             test_tasks_keep_their_place_after_a_deploy,
         ),
         caught(
             "released tasks stay in the share of the worker that has stopped",
-            f"{QUEUE}.ReadyQueue._ownership_tier",
+            ReadyQueue._ownership_tier,
             lambda tier, queue, batch, now: tier(queue, batch._replace(due=batch.entry.due), now),
             test_overlapping_worker_runs_released_tasks_next_and_once,
         ),
         caught(
             "a release doesn't move the entry",
-            "worker.jobs.released",
+            jobs.released,
             lambda released, claim: released(claim)._replace(wake=False),
             test_idle_peer_soon_runs_released_tasks_of_an_old_backlog_once,
         ),

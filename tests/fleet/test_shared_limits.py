@@ -5,6 +5,7 @@ from datetime import timedelta
 import pytest
 
 from buquet import Limit
+from buquet.handlers.handler import Handler
 from tests.fleet.fleet import new_fleet
 from tests.fleet.limits import ONE_EACH, Limited
 from tests.simulation.faults.planting import returns
@@ -213,7 +214,7 @@ def test_a_worker_of_another_type_gets_its_turn_beside_a_backlog(fleet, limited)
 PLANTED_FAULTS = [
     caught(
         "a handler has no shared limit",
-        "handlers.handler.Handler.limit",
+        Handler.limit,
         returns(None),
         test_limits_work_on_a_store_that_takes_a_second,
     ),

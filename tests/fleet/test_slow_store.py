@@ -4,11 +4,14 @@ import math
 
 import pytest
 
+from buquet.worker.scheduler import claim_margin
+from buquet.worker.scheduler.remote import congestion
+from buquet.worker.scheduler.remote.congestion import Congestion
 from tests.fleet.fleet import new_fleet
 from tests.fleet.overload import App, bounded_fan_outs
 from tests.simulation.faults.planting import returns
 from tests.support.marks import heavy
-from tests.support.planted_faults import CONGESTION, caught
+from tests.support.planted_faults import caught
 
 
 @pytest.fixture
@@ -130,19 +133,19 @@ def test_urgent_tasks_pass_an_import_again_after_a_slow_spell(fleet):
 PLANTED_FAULTS = [
     caught(
         "a trickle of expiries is limited",
-        f"{CONGESTION}.expiry_window",
+        Congestion.expiry_window,
         returns(1),
         test_steady_expiries_call_their_hooks_within_seconds,
     ),
     caught(
         "a slowdown never becomes the baseline",
-        "worker.scheduler.remote.congestion.BASELINE_SECONDS",
+        (congestion, "BASELINE_SECONDS"),
         math.inf,
         test_expiry_catches_up_within_minutes_of_a_lasting_slowdown,
     ),
     caught(
         "a stall inflates the claim margin",
-        "worker.scheduler.claim_margin.MAX_MARGIN_FACTOR",
+        (claim_margin, "MAX_MARGIN_FACTOR"),
         math.inf,
         test_stall_during_a_read_costs_no_later_task_its_deadline,
     ),

@@ -3,7 +3,8 @@
 import pytest
 
 from buquet import StoreUnavailable
-from buquet.worker.run.stopping import FINAL_WRITES_SECONDS
+from buquet.worker.claim import read
+from buquet.worker.run.stopping import FINAL_WRITES_SECONDS, Stopper
 from tests.simulation.faults.planting import skip, with_altered
 from tests.support.planted_faults import caught
 
@@ -66,13 +67,13 @@ def test_a_task_expires_whose_claim_stays_unclear_until_its_deadline(fleet):
 PLANTED_FAULTS = [
     caught(
         "the heartbeat's last result gets no hook",
-        "worker.run.stopping.Stopper._finish_late_hooks",
+        Stopper._finish_late_hooks,
         skip,
         test_a_result_that_the_heartbeat_writes_during_a_stop_gets_its_hook,
     ),
     caught(
         "an unknown claim is left to the expiry thread",
-        "worker.claim.read._leaves_expiry",
+        read._leaves_expiry,
         with_altered("batches.failed_writes", ()),
         test_a_task_expires_whose_claim_stays_unclear_until_its_deadline,
     ),

@@ -8,12 +8,15 @@ from statistics import mean
 import pytest
 
 from buquet import TaskStatus
+from buquet.worker.claim import latency
+from buquet.worker.scheduler.remote.congestion import Congestion
+from buquet.worker.scheduler.remote.risky_reads import RiskyReads
 from tests.fleet.capacity import Queueing, Throttling
 from tests.fleet.fleet import new_fleet
 from tests.fleet.overload import App, bounded_fan_outs, share_started_after_spike
 from tests.simulation.engine import SimClock
 from tests.simulation.faults.planting import returns, skip
-from tests.support.planted_faults import CONGESTION, RISKY_READS, caught
+from tests.support.planted_faults import caught
 
 WARNING = "The store is slow"
 
@@ -169,25 +172,25 @@ def test_cpu_bound_handlers_neither_limit_expiry_nor_cause_a_warning(app, caplog
 PLANTED_FAULTS = [
     caught(
         "expiry does not make way on an overloaded store",
-        f"{CONGESTION}.note_claim",
+        Congestion.note_claim,
         skip,
         test_tasks_start_again_within_a_minute_of_a_spike,
     ),
     caught(
         "workers keep racing for their peers' tasks",
-        f"{RISKY_READS}.must_wait",
+        RiskyReads.must_wait,
         returns(False),
         test_large_fleet_does_not_overload_its_store_with_lost_reads,
     ),
     caught(
         "expiry stays slow after the store has recovered",
-        f"{CONGESTION}._adjust_window",
+        Congestion._adjust_window,
         skip,
         test_postponed_expiry_catches_up_within_seconds_of_the_stores_recovery,
     ),
     caught(
         "a busy CPU is taken for a slow store",
-        "worker.claim.latency._measure_cpu_wait",
+        latency._measure_cpu_wait,
         returns(0),
         test_cpu_bound_handlers_neither_limit_expiry_nor_cause_a_warning,
     ),

@@ -10,7 +10,10 @@ import pytest
 from buquet import Limit, Queue, Sweeper, TaskStatus
 from buquet.clock import EPOCH
 from buquet.core import keys
+from buquet.ledger.limit_records import LimitRecords
+from buquet.sweeper.sweep import Sweep
 from buquet.sweeper.sweeper import sweeper_for_command
+from buquet.worker.claim.shared_limits import SharedLimits
 from tests.fleet.fleet import new_fleet
 from tests.simulation.engine import Process
 from tests.simulation.faults.planting import returns, with_altered
@@ -468,19 +471,19 @@ def test_peer_cannot_take_lapsed_slot_after_holder_confirms_it(fleet):
 PLANTED_FAULTS = [
     caught(
         "slots are taken over right after an outage",
-        "ledger.limit_records.LimitRecords.without_expired_holders",
+        LimitRecords.without_expired_holders,
         with_altered("_workers.extension_end", returns(EPOCH)),
         test_a_shared_slot_outlasts_an_outage,
     ),
     caught(
         "a slot is confirmed by a read alone",
-        "worker.claim.shared_limits.SharedLimits.confirm_slots",
+        SharedLimits.confirm_slots,
         with_altered("_ledger.limits.write", returns(True)),
         test_peer_cannot_take_lapsed_slot_after_holder_confirms_it,
     ),
     caught(
         "a worker whose lease was extended counts as recovered",
-        "sweeper.sweep.Sweep._has_kept_its_tasks",
+        Sweep._has_kept_its_tasks,
         returns(False),
         test_a_sweep_returns_to_a_parked_batch_whose_lease_it_has_extended,
     ),

@@ -6,7 +6,11 @@ from collections import Counter
 import pytest
 
 from buquet import Limit, RetryPolicy
-from buquet.worker.scheduler.backlog import table
+from buquet.worker.scheduler.backlog import round_robin, table
+from buquet.worker.scheduler.backlog.lanes import Lane
+from buquet.worker.scheduler.backlog.refills import Refills
+from buquet.worker.scheduler.backlog.round_robin import RoundRobin
+from buquet.worker.scheduler.choosing.charges import Charges
 from tests.fleet.fleet import new_fleet
 from tests.fleet.tenants import (
     THREADS,
@@ -21,10 +25,6 @@ from tests.fleet.tenants import (
 )
 from tests.simulation.faults.planting import returns, skip
 from tests.support.planted_faults import (
-    CHARGES,
-    LANE,
-    REFILLS,
-    ROUND_ROBIN,
     caught,
 )
 
@@ -449,55 +449,55 @@ def test_tasks_assigned_to_stuck_worker_still_get_fair_turns(fleet):
 PLANTED_FAULTS = [
     caught(
         "an import's cut hides other tenants",
-        f"{LANE}.hides",
+        Lane.hides,
         lambda _, lane, candidate: candidate.entry.position >= lane.cut,
         test_small_tenant_overtakes_backlog_that_fills_scheduler_table,
     ),
     caught(
         "a tenant that runs low waits for the refill of its lane",
-        f"{REFILLS}._plan_by_tenant",
+        Refills._plan_by_tenant,
         skip,
         test_short_tasks_keep_three_of_eight_threads_beside_long_ones,
     ),
     caught(
         "tenants take turns whatever their claims",
-        f"{ROUND_ROBIN}._Place",
+        (round_robin, "_Place"),
         lambda place, priority, _claims, *rest: place(priority, 0, *rest),
         test_short_tasks_keep_three_of_eight_threads_beside_long_ones,
     ),
     caught(
         "claims count against a tenant whatever their kind",
-        f"{ROUND_ROBIN}._Standing.claims_against",
-        lambda _, standing, _kind: standing.claims,
+        RoundRobin._claims_against,
+        lambda _, round_robin, tenant, _kind: round_robin._in_flight.by_tenant[tenant],
         test_long_tasks_do_not_starve_the_mails_of_their_tenant,
     ),
     caught(
         "a slow task among quick ones costs all its time",
-        f"{CHARGES}._max_cost",
+        Charges._max_cost,
         returns(math.inf),
         test_mails_go_on_after_a_slow_task_among_quick_tenants,
     ),
     caught(
         "new tenants always go first",
-        f"{ROUND_ROBIN}.MAX_NEW_TENANTS_IN_A_ROW",
+        (round_robin, "MAX_NEW_TENANTS_IN_A_ROW"),
         10_000,
         test_an_endless_stream_of_new_tenants_starves_no_import,
     ),
     caught(
         "new tenants always go last",
-        f"{ROUND_ROBIN}.MAX_NEW_TENANTS_IN_A_ROW",
+        (round_robin, "MAX_NEW_TENANTS_IN_A_ROW"),
         0,
         test_small_tenant_overtakes_backlog_that_fills_scheduler_table,
     ),
     caught(
         "a batch takes all free threads",
-        f"{ROUND_ROBIN}.RoundRobin.count_with",
+        RoundRobin.count_with,
         returns(1),
         test_a_batch_leaves_free_threads_to_other_tenants,
     ),
     caught(
         "tenants are remembered for ever",
-        f"{ROUND_ROBIN}.RoundRobin.keep_only",
+        RoundRobin.keep_only,
         skip,
         test_a_worker_forgets_the_tenants_that_it_has_served,
     ),

@@ -11,14 +11,15 @@ from typing import NamedTuple
 import pytest
 
 from buquet import Limit, StoreUnavailable
+from buquet.worker.scheduler.backlog import ready_queue
+from buquet.worker.scheduler.backlog.ready_queue import ReadyQueue
+from buquet.worker.scheduler.choosing.old_task_quota import OldTaskQuota
+from buquet.worker.scheduler.choosing.selector import Selector
+from buquet.worker.scheduler.estimates import Estimates
+from buquet.worker.scheduler.finding.rings import Rings
 from tests.fleet.fleet import CLAIM, POLL_MAX, PRICES, new_fleet
 from tests.simulation.faults.planting import returns, with_altered
 from tests.support.planted_faults import (
-    ESTIMATES,
-    QUEUE,
-    QUOTA,
-    RINGS,
-    SELECTOR,
     caught,
 )
 
@@ -360,69 +361,69 @@ def test_deadlines_hold_with_fair(fair_fleet, test, arguments):
 PLANTED_FAULTS = [
     caught(
         "only starts are shared",
-        f"{QUOTA}.OldTaskQuota.shares_threads",
+        OldTaskQuota.shares_threads,
         returns(False),
         test_deadlines_are_met_near_optimally_during_a_backlog,
         takes=60,
     ),
     caught(
         "threads are shared under one limit",
-        f"{QUOTA}.OldTaskQuota.shares_threads",
+        OldTaskQuota.shares_threads,
         returns(True),
         test_old_tasks_get_every_fourth_start_under_concurrency_limit,
     ),
     caught(
         "old tasks are owed no time",
-        f"{QUOTA}.OldTaskQuota.count_time",
+        OldTaskQuota.count_time,
         returns(None),
         test_old_tasks_keep_a_quarter_of_the_threads,
     ),
     caught(
         "long old tasks use up the quarter of short ones",
-        f"{ESTIMATES}.far_outlasts",
+        Estimates.far_outlasts,
         returns(False),
         test_short_tasks_start_while_long_ones_hold_the_reserved_threads,
     ),
     caught(
         "brief old tasks never catch up",
-        f"{QUOTA}.OldTaskQuota._thread_quota",
+        OldTaskQuota._thread_quota,
         with_altered("_owes_time", False),
         test_old_tasks_keep_a_quarter_of_the_threads,
         batch=50,
     ),
     caught(
         "a backlog that runs by deadline counts as urgent",
-        f"{QUEUE}._is_same_backlog",
+        ready_queue._is_same_backlog,
         returns(False),
         test_backlog_running_by_deadline_reserves_no_thread_for_oldest,
     ),
     caught(
         "an old batch takes every free thread",
-        f"{SELECTOR}._leave_threads_to_urgent",
+        Selector._leave_threads_to_urgent,
         lambda _original, scheduler, chosen, *_: chosen,
         test_old_batch_takes_only_a_quarter_of_the_threads,
     ),
     caught(
         "a new deadline is assessed only by a poll",
-        f"{QUEUE}.ReadyQueue.assess_arrival",
+        ReadyQueue.assess_arrival,
         returns(None),
         test_new_deadline_is_urgent_before_any_task_has_finished,
     ),
     caught(
         "running tasks tell nothing of durations",
-        f"{ESTIMATES}.measure_running_tasks",
+        Estimates.measure_running_tasks,
         returns(None),
         test_new_deadline_is_urgent_before_any_task_has_finished,
     ),
     caught(
         "a new deadline passes earlier ones",
-        f"{QUEUE}.ReadyQueue._note_if_safe",
+        ReadyQueue._note_if_safe,
         returns(None),
         test_later_deadline_does_not_overtake_earlier_one,
     ),
     caught(
         "a busy worker does not peek under a cover",
-        f"{RINGS}.Rings.covered_until",
+        Rings.covered_until,
         returns(0.0),
         test_a_higher_priority_starts_within_a_second_at_little_cost,
     ),

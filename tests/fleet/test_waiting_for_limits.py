@@ -4,11 +4,14 @@ import pytest
 
 from buquet import Limit
 from buquet.worker.scheduler.backlog import ready_queue, table
+from buquet.worker.scheduler.backlog.table import Table
+from buquet.worker.scheduler.choosing import order
 from buquet.worker.scheduler.limits import grants
+from buquet.worker.scheduler.limits.grants import Grants
 from tests.fleet.fleet import CLAIM, POLL_MAX
 from tests.fleet.limits import ONE_EACH, Limited, fill
 from tests.simulation.faults.planting import altered, returns, with_altered
-from tests.support.planted_faults import ORDER, TABLE, caught
+from tests.support.planted_faults import caught
 
 KEYS = 40
 RATE = Limit("mail", rate="12/h", per="key")
@@ -164,26 +167,26 @@ def _twice_as_often(wait_for_slot, grants, *rest):
 PLANTED_FAULTS = [
     caught(
         "reads of closed keys never yield",
-        f"{ORDER}.OTHER_KINDS_FIRST_SECONDS",
+        (order, "OTHER_KINDS_FIRST_SECONDS"),
         0,
         test_new_worker_runs_other_tasks_while_reading_exhausted_limits,
     ),
     caught(
         "full keys are read twice as often",
-        "worker.scheduler.limits.grants.Grants._wait_for_slot",
+        Grants._wait_for_slot,
         _twice_as_often,
         test_full_concurrency_limits_are_polled_at_a_bounded_rate,
     ),
     caught(
         "the limit key of an entry is forgotten at a cut",
-        f"{TABLE}._cut",
+        Table._cut,
         lambda cut, table, *rest: cut(altered(table, "limits_of_cut_entries", {}), *rest),
         test_rate_limited_tasks_block_nothing_cost_little_and_start_on_time,
         has_labels=False,
     ),
     caught(
         "all batches of a slow key are needed at once",
-        f"{TABLE}._trim_waiting",
+        Table._trim_waiting,
         with_altered("_estimates.occupied_seconds", returns(ready_queue.OccupiedSeconds(0, 0))),
         test_the_backlog_of_one_slow_key_is_not_listed_for_each_start,
     ),

@@ -151,7 +151,7 @@ class Bucket(RuleBasedStateMachine):
                 run.pool.do(job)
             else:
                 with run.dispatcher.scheduling() as scheduler:
-                    scheduler.reads.end([job])
+                    scheduler.reads_ended([job])
         if is_told:
             run.heartbeat.beat()
 

@@ -15,6 +15,7 @@ from buquet.client.submit import build
 from buquet.core import index
 from buquet.core.keys import minute_of, parse_entry
 from buquet.handlers import resolve
+from buquet.ledger.ledger import Ledger
 from buquet.store import Conflict, Stored
 from buquet.testing import Crash, FaultyStore
 from tests.simulation.faults.planting import skip
@@ -216,13 +217,13 @@ def test_stalled_listing_deletes_no_needed_index_entry() -> None:
 PLANTED_FAULTS = [
     caught(
         "a writer that was held up does not write its entries once more",
-        "ledger.ledger.Ledger._rewrite_entries",
+        Ledger._rewrite_entries,
         skip,
         test_stalled_commit_keeps_its_entry_even_if_moving_it_fails,
     ),
     caught(
         "a commit that was held up is not brought forward",
-        "ledger.ledger.Ledger._try_to_move_entry_to_now",
+        Ledger._try_to_move_entry_to_now,
         skip,
         test_stalled_commit_moves_its_entry_to_where_polls_list,
     ),

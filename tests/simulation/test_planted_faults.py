@@ -10,6 +10,7 @@ import pytest
 
 from buquet.core import index, keys
 from buquet.ledger import ledger
+from buquet.sweeper import choosing
 from tests.simulation import seeds
 from tests.simulation.__main__ import main
 from tests.simulation.faults import CATALOGS, FAULTS
@@ -58,7 +59,7 @@ def test_no_fault_needs_a_long_search():
     assert not rare, "Aim a plan at each of these faults, or give it a direct test."
 
 
-@pytest.mark.parametrize("target", ["core.index.gone", "core.model.Batch.gone", "core.gone.name"])
+@pytest.mark.parametrize("target", [(index, "gone"), (index.EntryState, "gone")])
 def test_a_fault_whose_target_is_gone_is_reported(target):
     with pytest.raises(AttributeError, match="gone"):
         Fault("", target, returns(None)).planted()
@@ -74,7 +75,7 @@ def test_a_fault_reaches_imported_copies_of_a_function_until_it_is_removed():
     batch_id = keys.new_batch_id(1, 600)
     minute = keys.first_entry_minute(batch_id)
 
-    with Fault("", "core.keys.first_entry_minute", lambda real, each: real(each) + 1).planted():
+    with Fault("", keys.first_entry_minute, lambda real, each: real(each) + 1).planted():
         assert index.first_entry_minute(batch_id) == minute + 1
 
     assert index.first_entry_minute(batch_id) == minute
@@ -112,7 +113,7 @@ def test_renewing_keeps_good_seeds_replaces_others_and_names_what_is_not_found(
     good, bad = [seed for seed, found in enumerate(finds) if found], finds.index(False)
     faults = dict.fromkeys(["kept", "new", "stale"], FAULTS[name])
     faults["harmless"] = SimulatedFault(
-        "harmless", "sweeper.choosing.OLDEST_BATCHES_READ_PER_SWEEP", 999, "G2", "progress"
+        "harmless", (choosing, "OLDEST_BATCHES_READ_PER_SWEEP"), 999, "G2", "progress"
     )
     monkeypatch.setattr(seeds, "FAULTS", faults)
     monkeypatch.setattr(seeds, "TROUBLE", {"created"})

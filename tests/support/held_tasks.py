@@ -31,12 +31,13 @@ def hold(queue: Queue, tasks: int = 1, **settings: Any) -> Run:
 def look_into_next(run: Run) -> None:
     """Poll, and look into the first batch that was found."""
     run.poller.poll_once()
-    claimed = run.dispatcher._claimed.copy()
-    run.dispatcher._claimed.clear()
+    waiting = run.dispatcher._scheduler._in_flight.waiting
+    claimed = waiting.copy()
+    waiting.clear()
     candidate = run.dispatcher.next(block=False)
     assert candidate is not None
     run.pool.do(candidate)
-    run.dispatcher._claimed.extendleft(reversed(claimed))
+    waiting.extendleft(reversed(claimed))
 
 
 def live(world: World, run: Run, span: timedelta) -> None:

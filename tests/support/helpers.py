@@ -233,7 +233,7 @@ def work(worker: Worker) -> None:
                         raise problem
                     clock.sleep(1)
                     run.claims.write_due_results()
-                if not (run.dispatcher.next_claim() or run.dispatcher._scheduler.order.first()):
+                if not (run.dispatcher.next_claim() or run.dispatcher._scheduler.first_batch()):
                     run.poller.poll_once()
         finally:
             run.stopper.release_remaining_claims()

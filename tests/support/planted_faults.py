@@ -10,26 +10,6 @@ from attrs import frozen
 
 from tests.simulation.faults.planting import Fault
 
-CHARGES = "worker.scheduler.choosing.charges.Charges"
-CONGESTION = "worker.scheduler.remote.congestion.Congestion"
-ESTIMATES = "worker.scheduler.estimates.Estimates"
-LANE = "worker.scheduler.backlog.lanes.Lane"
-ORDER = "worker.scheduler.choosing.order"
-QUEUE = "worker.scheduler.backlog.ready_queue"
-QUOTA = "worker.scheduler.choosing.old_task_quota"
-READS = "worker.scheduler.choosing.reads.Reads"
-READ_AHEAD = "worker.scheduler.choosing.read_ahead.ReadAhead"
-REFILLS = "worker.scheduler.backlog.refills.Refills"
-RESERVATIONS = "worker.scheduler.choosing.reservations.Reservations"
-RINGS = "worker.scheduler.finding.rings"
-RISKY_READS = "worker.scheduler.remote.risky_reads.RiskyReads"
-ROSTER = "worker.scheduler.roster"
-ROUND_ROBIN = "worker.scheduler.backlog.round_robin"
-RULES = "worker.scheduler.limits.rules.Rules"
-SCANS = "worker.scheduler.finding.scans.Scans"
-SELECTOR = "worker.scheduler.choosing.selector.Selector"
-TABLE = "worker.scheduler.backlog.table.Table"
-
 
 def caught(name, target, replacement, test, **case):
     """Pair a fault with the test that must fail. `case` selects one of the test's cases."""

@@ -105,7 +105,7 @@ def test_a_page_of_strange_keys_hides_nothing_from_later_polls(world: World, que
         candidate = run.dispatcher.next(block=False)
         assert isinstance(candidate, Candidate)
         with run.dispatcher.scheduling() as scheduler:
-            scheduler.reads.end([candidate])
+            scheduler.reads_ended([candidate])
         found.append(candidate.entry.batch_id)
 
     assert found == [task.batch_id] * 2

@@ -198,7 +198,7 @@ def test_interrupted_group_claim_leaves_batches_unchanged(world: Shop) -> None:
         read_one(run)
     world.shared.before = len
     assert run.claims.count_batches_with_unwritten_results() == 0
-    assert run.dispatcher._scheduler._load.reserved_tasks == 0
+    assert run.dispatcher._scheduler._in_flight.reserved_tasks == 0
 
     world.clock.advance(seconds=30)
     run.heartbeat.beat()

@@ -206,7 +206,7 @@ def test_results_of_two_batches_that_begin_to_wait_in_turn_are_both_written_in_t
     world.queue(seed=7).submit_many([("ok", 0), ("ok", 1)])
     run.poller.poll_once()
     with run.dispatcher.scheduling() as scheduler:
-        scheduler.reads.begin(other := scheduler.order.first())
+        scheduler.begin_read(other := scheduler.first_batch())
     run.pool.do(other)
     second = next(each for each in run.claims.all() if each.task.batch_id == other.entry.batch_id)
     end(run, first)

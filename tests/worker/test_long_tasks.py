@@ -138,7 +138,7 @@ def test_damaged_batch_does_not_block_cancellation_of_other_tasks(world: World) 
     tasks = submit(world, 1) + submit(world, 1)
     run = hold(world.queue(seed=2))
     look_into_next(run)
-    claims = {each.task.id: each for each in run.dispatcher._claimed}
+    claims = {each.task.id: each for each in run.dispatcher._scheduler.waiting_claims()}
     for damaged, other in (tasks, reversed(tasks)):
         world.queue().cancel(other.id)
         stored = world.store.get(batch_key(damaged.batch_id))
@@ -182,7 +182,7 @@ def test_due_tasks_in_held_batch_do_not_trigger_early_poll(world: World) -> None
     world.clock.advance(seconds=4.9)
 
     with run.dispatcher.scheduling() as scheduler:
-        assert scheduler.order.first().tasks == 4
+        assert scheduler.first_batch().tasks == 4
         assert scheduler.plan().scans == ()
 
 
@@ -340,7 +340,7 @@ def test_the_parked_task_of_a_dead_worker_expires_in_time(world: World) -> None:
 
 def test_a_parked_task_can_be_cancelled_and_its_handler_sees_that(world: World) -> None:
     run, _ = parked(world, 1)
-    (claim,) = run.dispatcher._claimed
+    (claim,) = run.dispatcher._scheduler.waiting_claims()
     world.queue().cancel(claim.task.id)
 
     live(world, run, BEAT)

@@ -148,7 +148,7 @@ def test_a_backlog_that_a_worker_can_not_run_hides_no_other_tasks_and_costs_one_
     world.clock.advance(seconds=5)
     run.poller.step()
 
-    assert run.dispatcher._scheduler.order.first().entry.batch_id == own.batch_id
+    assert run.dispatcher._scheduler.first_batch().entry.batch_id == own.batch_id
     assert [call.op for call in store.calls[before:]] == ["list"]
     if because_of != "type":
         queue.resume("other")

@@ -259,9 +259,9 @@ def test_a_withdrawn_claim_that_had_to_run_alone_blocks_no_other():
     dispatcher = run.dispatcher
     dispatcher.begin_claiming()
     with dispatcher.scheduling() as scheduler:
-        chosen = scheduler.reservations.reserve("", [evolve(task, lost_count=2)], is_next=True)
-        scheduler.reservations.settle(chosen, 1)
-    dispatcher.end_claiming([alone := Claim(chosen.tasks[0], claimed_at=0.0)])
+        chosen = scheduler.reserve("", [evolve(task, lost_count=2)], is_next=True)
+        scheduler.claims_written(chosen, [alone := Claim(chosen.tasks[0], claimed_at=0.0)])
+    dispatcher.end_claiming([alone])
     with dispatcher.scheduling() as scheduler:
         assert scheduler.verdict("ok").reason
 

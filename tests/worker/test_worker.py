@@ -730,9 +730,9 @@ def test_a_claim_that_fails_keeps_no_result_of_its_batch_back(world: World) -> N
         run = worker._run
         assert run is not None
         if input == "first":
-            candidate = run.dispatcher._scheduler.order.first()
+            candidate = run.dispatcher._scheduler.first_batch()
             store.fail_before(len(store.calls) + 1, StoreUnavailable("No route."))
-            run.dispatcher._scheduler.reads.begin(candidate)
+            run.dispatcher._scheduler.begin_read(candidate)
             run.pool.do(candidate)
         return input
 

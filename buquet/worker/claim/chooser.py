@@ -57,7 +57,7 @@ class TaskChooser:
         has_some_deadlines = any(map(_deadline, tasks)) and not all(map(_deadline, tasks))
         if has_some_deadlines or any(map(_lost_count, tasks)):
             with self._dispatcher.scheduling() as scheduler:
-                tasks = list(scheduler.crash_waits.startable(tasks))
+                tasks = list(scheduler.startable(tasks))
         if tasks and batch.task_type.startswith(DJANGO_PREFIX):
             # Import the function first. The task may name it by an alias, and a pause of the
             # function applies only once its handler is known.
@@ -106,7 +106,7 @@ class TaskChooser:
         if not pending:
             return candidate
         available = [task for task in pending if task.is_available_at(now)]
-        due = scheduler.crash_waits.startable(available)
+        due = scheduler.startable(available)
         if available and not due:
             candidate = _postponed_for_crashes(scheduler, candidate, pending)
         next_tasks = recovered_among(due) or due
@@ -147,7 +147,7 @@ def _postponed_for_crashes(
     until = candidate.deadline
     for task in pending:
         if task.is_available_at(now):
-            until = min(until, now.timestamp() + scheduler.crash_waits.postpone(task))
+            until = min(until, now.timestamp() + scheduler.postpone(task))
         else:
             until = min(until, task.available_at.timestamp())
     return candidate._replace(

@@ -67,7 +67,7 @@ class Chores:
         context = self._context
         with context.dispatcher.scheduling() as scheduler:
             is_next = not (
-                scheduler.verdict(loaded.batch.task_type).reason or scheduler.order.first()
+                scheduler.verdict(loaded.batch.task_type).reason or scheduler.first_batch()
             )
         if not is_next or context.batches.get(loaded.batch.id):
             return False

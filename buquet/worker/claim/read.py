@@ -34,9 +34,9 @@ def read_and_claim(context: ClaimContext, first: Candidate) -> None:
     If the store groups its commits, similar one-task batches are read and claimed along with it.
     """
     with context.dispatcher.scheduling() as scheduler:
-        candidates = [first, *scheduler.groups.begin(first)]
+        candidates = scheduler.begin_group(first)
         is_alone = not scheduler.has_peers()
-        copies = scheduler.read_ahead.take_copies(candidates) if scheduler.read_ahead else {}
+        copies = scheduler.take_copies(candidates)
     claim_group(context, candidates, copies, is_alone=is_alone)
 
 
@@ -63,9 +63,7 @@ def claim_group(
     finally:
         seconds = clock.monotonic() - begun_at
         with dispatcher.scheduling() as scheduler:
-            if not won:
-                scheduler.claim_margin.note_wasted_read(candidates[0], seconds)
-            if scheduler.reads_ended(candidates, won):
+            if scheduler.reads_ended(candidates, won, seconds):
                 dispatcher.timer.wake()
     report_latency(context, seconds, has_won=bool(won))
     if won and is_cut_short_by_bound and context.abilities.bulk_reads:
@@ -76,16 +74,15 @@ def claim_group(
 def _read_ahead(context: ClaimContext, bulk_reads: BulkReads, claimed: Iterable[Task]) -> None:
     """Read the batches that come next, while other threads run the tasks that were just claimed."""
     with context.dispatcher.scheduling() as scheduler:
-        read_ahead = scheduler.read_ahead
-        entries = [each.entry for each in read_ahead.begin(claimed)] if read_ahead else []
-    if not (read_ahead and entries):
+        entries = [each.entry for each in scheduler.begin_read_ahead(claimed)]
+    if not entries:
         return
     copies = {}
     with suppress(BuquetError):  # the read in their turn reports it
         results = zip(entries, context.ledger.read_group(bulk_reads, entries), strict=False)
         copies = {entry.key: result for entry, result in results if isinstance(result, Loaded)}
-    with context.dispatcher.scheduling():
-        read_ahead.end(copies)
+    with context.dispatcher.scheduling() as scheduler:
+        scheduler.read_ahead_ended(copies)
 
 
 def _read_claimable_batches(
@@ -131,7 +128,7 @@ def _set_copies_aside(
     """Give back the batches whose tasks must wait for a free thread, and return the others."""
     others = [candidates[0]]
     with context.dispatcher.scheduling() as scheduler:
-        keeps_copy = scheduler.groups.keeps_copy
+        keeps_copy = scheduler.keeps_copy
         # A group's tasks are usually alike, and asking for each would slow ordinary tasks down.
         if not keeps_copy(next(iter(loaded_by_key.values())).batch, now):
             return list(candidates)
@@ -145,7 +142,7 @@ def _set_copies_aside(
                 copy = Candidate.of(loaded.batch, now)._replace(
                     loaded=loaded, needs_free_thread=True, is_read_ahead=True
                 )
-                scheduler.reads.batch_seen(copy)
+                scheduler.batch_seen(copy)
             else:
                 others.append(candidate)
     return others
@@ -169,14 +166,14 @@ def _read_group(
     with context.dispatcher.scheduling() as scheduler:
         for candidate, result in zip(candidates, results, strict=False):
             if result is index.EntryState.STALE:
-                scheduler.finder.entry_dropped(candidate.entry.key)
+                scheduler.entry_dropped(candidate.entry.key)
             elif isinstance(result, Loaded):
                 remaining.append(candidate)
                 loaded_by_key[candidate.entry.key] = result
             else:  # its entry may be outdated, so the next read must not trust it
                 remaining.append(candidate._replace(is_unread=False))
         for candidate in candidates[len(results) :]:
-            scheduler.reads.batch_seen(candidate._replace(loaded=None))
+            scheduler.batch_seen(candidate._replace(loaded=None))
     return remaining, loaded_by_key
 
 
@@ -308,7 +305,7 @@ def _load_batch(
         return found
     if found is index.EntryState.STALE:
         with context.dispatcher.scheduling() as scheduler:
-            scheduler.finder.entry_dropped(candidate.entry.key)
+            scheduler.entry_dropped(candidate.entry.key)
     else:
         # The entry's commit is slow, or was abandoned. Wait as long as the entry has already
         # existed, so that the reads become rarer.

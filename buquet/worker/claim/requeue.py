@@ -22,7 +22,7 @@ DAMAGED_REREAD_SECONDS = 600.0
 def offer(context: ClaimContext, candidate: Candidate) -> None:
     """Give a candidate to the scheduler, and wake the poll loop in time for its next read."""
     with context.dispatcher.scheduling() as scheduler:
-        scheduler.reads.batch_seen(candidate)
+        scheduler.batch_seen(candidate)
     if (seconds := candidate.not_before - context.ledger.now().timestamp()) > 0:
         context.dispatcher.timer.wake(seconds)
 
@@ -54,7 +54,7 @@ def requeue_unclaimed(context: ClaimContext, batches: Sequence[ClaimedBatch]) ->
     # after another thread has given it a newer state.
     with context.batches.lock, context.dispatcher.scheduling() as scheduler:
         for key in finished_keys:  # another process may have ended the batch
-            scheduler.finder.entry_dropped(key)
+            scheduler.entry_dropped(key)
         now = context.ledger.now()
         for held in batches_in_use:
             is_left_to_another_thread = held.is_closed or held.is_writing
@@ -73,7 +73,7 @@ def _offer_unclaimed(
         candidate = held.chooser.with_pending_task_details(scheduler, candidate, held.batch)
         if candidate.not_before > now.timestamp():
             context.dispatcher.timer.wake(candidate.not_before - now.timestamp())
-    scheduler.reads.batch_seen(candidate)
+    scheduler.batch_seen(candidate)
 
 
 def requeue(
@@ -99,7 +99,7 @@ def requeue(
         kept_for = RATE_RESERVATION_SECONDS if candidate.waits_for is WaitReason.SHARED_RATE else 0
         can_reuse_this_read = candidate.not_before <= now.timestamp() + kept_for
         if can_reuse_this_read:
-            is_read_ahead = scheduler.groups.keeps_copy(batch, now)
+            is_read_ahead = scheduler.keeps_copy(batch, now)
             candidate = candidate._replace(loaded=loaded, is_read_ahead=is_read_ahead)
         offer(context, candidate)
 

@@ -66,9 +66,8 @@ def _write_and_replace(context: ClaimContext, results: list[Write]) -> None:
         # Claimed tasks go before chores, so an endless supply of them would starve the chores.
         if ending and not (dispatcher.backoff.failures or dispatcher.has_chores()):
             with dispatcher.scheduling() as scheduler:
-                if read_ahead := scheduler.read_ahead:
-                    candidates = read_ahead.begin_replacements(ending)
-                    copies = read_ahead.take_copies(candidates)
+                candidates = scheduler.begin_replacements(ending)
+                copies = scheduler.take_copies(candidates)
         if candidates:
             claim_group(context, candidates, copies, results=results)
         else:
@@ -101,9 +100,4 @@ def _fill_half_of_bound(context: ClaimContext) -> bool:
 
 def _can_replace(context: ClaimContext, min_claim_seconds: float = 0.0) -> bool:
     with context.dispatcher.scheduling() as scheduler:
-        if (
-            scheduler.read_ahead is None
-            or scheduler.congestion.baseline_seconds() < min_claim_seconds
-        ):
-            return False
-        return scheduler.read_ahead.has_replacement()
+        return scheduler.has_replacement(min_claim_seconds)

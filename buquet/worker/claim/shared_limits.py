@@ -50,7 +50,7 @@ class SharedLimits:
             StoreError: if the limit can't be read or written, unless the request only gives back.
         """
         with self._dispatcher.scheduling() as scheduler:
-            if not scheduler.limit_requests.begin(request):
+            if not scheduler.begin_limit_request(request):
                 return False
             self._keys_being_asked.add(request.key)
             now = self._ledger.store.clock.monotonic()
@@ -75,7 +75,7 @@ class SharedLimits:
             logger.warning("Could not give back unused slots of a limit: %s", error)
         finally:
             with self._dispatcher.scheduling() as scheduler:
-                scheduler.limit_requests.end(request, written, pause)
+                scheduler.limit_request_ended(request, written, pause)
                 self._keys_being_asked.discard(request.key)
             self._dispatcher.timer.wake()
         return True
@@ -103,12 +103,11 @@ class SharedLimits:
         record = saved.record
         if record.holders:
             with self._dispatcher.scheduling() as scheduler:
-                is_short = scheduler.limit_requests.is_short_of_slots(request, record)
+                is_short = scheduler.is_short_of_slots(request, record)
             if is_short:
                 record = ledger.limits.without_expired_holders(key, record, ledger.now())
         with self._dispatcher.scheduling() as scheduler:
-            write = scheduler.limit_requests.decide_write(request, record, ledger.rng.random())
-            scheduler.limit_requests.postpone_batches_if_closed(key)
+            write = scheduler.limit_read(request, record, ledger.rng.random())
             if write is None:
                 if not (request.tasks or scheduler.verdict(request.kind, key).is_long_wait):
                     fresh_until = ledger.store.clock.monotonic() + LIMIT_RECORD_CACHE_SECONDS

@@ -32,6 +32,7 @@ from buquet.worker.jobs import (
     is_suspect,
     must_run_alone,
 )
+from buquet.worker.scheduler.in_flight import InFlight
 from buquet.worker.scheduler.load import Load
 
 HOLD_SECONDS = 5.0
@@ -161,6 +162,7 @@ class CrashWaits:
     """The waits that depend on a task's crashes, which only a read of its batch shows."""
 
     _load: Load
+    _in_flight: InFlight
     suspects: Suspects
     head_start: HeadStart
     holds_recovered_tasks: bool = field(default=False, init=False)
@@ -209,7 +211,7 @@ class CrashWaits:
         if not self._can_spare(suspect, DEADLINE_RISK_MARGIN_SECONDS):
             return 0
         # A task that has been through one crash may be a culprit too.
-        if any(claim.task.lost_count == 1 for claim in self._load.claims):
+        if any(claim.task.lost_count == 1 for claim in self._in_flight.claims):
             return ONE_CRASH_RECHECK_SECONDS
         # A shutdown has interrupted it. With `max_time`, it may need all of this run to finish.
         if suspect.history[-1].event == "released":
@@ -223,7 +225,7 @@ class CrashWaits:
         if not self._can_spare(task, DEADLINE_RISK_MARGIN_SECONDS):
             return False
         since = self._load.monotonic - LONG_TASK_SECONDS
-        recent_claims = (claim for claim in self._load.claims if claim.claimed_at > since)
+        recent_claims = (claim for claim in self._in_flight.claims if claim.claimed_at > since)
         return any(claim.task.expires_at is None for claim in recent_claims)
 
     def _can_spare(self, task: Task, seconds: float) -> bool:

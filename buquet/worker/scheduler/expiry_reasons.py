@@ -19,6 +19,7 @@ from buquet.worker.messages import LIMIT_REASONS, WaitReason
 from buquet.worker.scheduler.backlog.lanes import LATE, WAITING
 from buquet.worker.scheduler.backlog.ready_queue import ReadyQueue
 from buquet.worker.scheduler.backlog.table import Table
+from buquet.worker.scheduler.in_flight import InFlight
 from buquet.worker.scheduler.limits.grants import Grants
 from buquet.worker.scheduler.limits.rules import Rules
 from buquet.worker.scheduler.load import Load
@@ -34,6 +35,7 @@ class ExpiryReasons:
     """The kinds of tasks that limits have held back, and the reasons that follow."""
 
     _load: Load
+    _in_flight: InFlight
     _table: Table
     _queue: ReadyQueue
     _rules: Rules
@@ -101,7 +103,7 @@ class ExpiryReasons:
 
     def _blocked_heads(self) -> Iterator[str]:
         """Yield the kinds that are next in the ready queue, but that a free thread can't start."""
-        if self._load.free_threads > 0:
+        if self._in_flight.free_threads > 0:
             for head in self._queue.heads():
                 if self._rules.verdict(head.kind, head.limit).reason in LIMIT_REASONS:
                     yield head.kind

@@ -5,9 +5,27 @@ from unittest import mock
 
 from attrs import evolve
 
+from buquet.client.change import replay
+from buquet.client.prune import Pruner
+from buquet.client.submit import insert, unique
+from buquet.client.submit.marks import MarkingResult
 from buquet.clock import EPOCH
-from buquet.core import dependencies, transitions
+from buquet.core import dependencies, slots, transitions
 from buquet.core.model import TaskStatus, changed
+from buquet.core.slots import LimitRecord
+from buquet.ledger.dependencies import Dependencies
+from buquet.ledger.ledger import Ledger
+from buquet.ledger.limit_records import LimitRecords
+from buquet.sweeper import choosing
+from buquet.sweeper.blocked import BlockedBatches
+from buquet.sweeper.sweep import Sweep
+from buquet.worker.claim import write
+from buquet.worker.claim.chooser import TaskChooser
+from buquet.worker.claim.chores import Chores
+from buquet.worker.dependency_checks import DependencyChecks
+from buquet.worker.scheduler.limits.grant import Grant
+from buquet.worker.scheduler.limits.grants import Grants
+from buquet.worker.scheduler.scheduler import Scheduler
 from tests.simulation.faults.planting import (
     Catalog,
     altered,
@@ -20,14 +38,6 @@ from tests.simulation.faults.planting import (
 catalog = Catalog("features")
 add, wrap = catalog.add, catalog.wrap
 
-GRANTS = "worker.scheduler.limits.grants.Grants"
-RESERVATIONS = "worker.scheduler.choosing.reservations.Reservations"
-LIMITS = "ledger.limit_records.LimitRecords"
-IS_RENEWED = "core.slots.worker_renews_slots"
-CHECKED = "core.dependencies.checked"
-LEDGER = "ledger.ledger.Ledger"
-BLOCKED = "sweeper.blocked.BlockedBatches"
-
 
 def _is_cut_short(old, new):
     return new.cursor == (old.cursor or 0) + dependencies.MAX_READS_PER_CHECK
@@ -36,15 +46,13 @@ def _is_cut_short(old, new):
 # --- concurrency
 
 
-@wrap(
-    "concurrency", "the slots of others are not counted", "core.slots.LimitRecord.slots_allowed_for"
-)
+@wrap("concurrency", "the slots of others are not counted", LimitRecord.slots_allowed_for)
 def _(slots_allowed_for, record, *rest):
     in_line = tuple(each for each in record.holders if not each.slots)
     return slots_allowed_for(evolve(record, holders=in_line), *rest)
 
 
-@wrap("concurrency", "a lost race for a slot counts as won", f"{LIMITS}.write")
+@wrap("concurrency", "a lost race for a slot counts as won", LimitRecords.write)
 def _(write, limits, key, old, new):
     write(limits, key, old, new)
     return True
@@ -53,7 +61,7 @@ def _(write, limits, key, old, new):
 @wrap(
     "concurrency",
     "a new slot is evicted before a heartbeat names it",
-    f"{LIMITS}.without_expired_holders",
+    LimitRecords.without_expired_holders,
 )
 def _(without_expired_holders, limits, key, record, now):
     lapsed = evolve(record, holders=tuple(evolve(each, until=EPOCH) for each in record.holders))
@@ -64,12 +72,12 @@ def _(without_expired_holders, limits, key, record, now):
 add(
     "concurrency",
     "a claim starts on a slot from before a lapse",
-    f"{RESERVATIONS}.has_lost_slots",
+    Scheduler.has_lost_slots,
     returns(False),
 )
 
 
-@wrap("concurrency", "slots in use are given back", f"{GRANTS}._give_back")
+@wrap("concurrency", "slots in use are given back", Grants._give_back)
 def _(give_back, grants, *rest):
     def keep_none(grant, record, slots, now):
         return grants._write(grant, record, None, now)
@@ -80,28 +88,26 @@ def _(give_back, grants, *rest):
 @wrap(
     "concurrency",
     "the tasks of a batch are taken to have one key",
-    "worker.claim.chooser.TaskChooser.claimable",
+    TaskChooser.claimable,
 )
 def _(claimable, choice, batch, now, ending):
     _, limit = claimable(choice, batch, now, ending)
     return [task for task in batch.active if task.is_available_at(now)], limit
 
 
-add("concurrency", "heartbeats do not renew slots", IS_RENEWED, returns(False))
-add(
-    "concurrency", "slots are used on after a lapse", f"{GRANTS}.lapse", with_altered("_grants", {})
-)
+add("concurrency", "heartbeats do not renew slots", slots.worker_renews_slots, returns(False))
+add("concurrency", "slots are used on after a lapse", Grants.lapse, with_altered("_grants", {}))
 
 
 # --- rate
 
 
-@wrap("rate", "the starts of others are ignored", f"{GRANTS}._starts_to_reserve")
+@wrap("rate", "the starts of others are ignored", Grants._starts_to_reserve)
 def _(block, grants, grant, next_start, *rest):
     return block(grants, grant, -math.inf, *rest)
 
 
-@wrap("rate", "only the first start of a block is recorded", f"{GRANTS}._write")
+@wrap("rate", "only the first start of a block is recorded", Grants._write)
 def _(write, grants, grant, record, slots, now, starts=()):
     record = evolve(record, last_start=starts[0]) if starts else record
     return write(grants, grant, record, slots, now, starts)
@@ -110,7 +116,7 @@ def _(write, grants, grant, record, slots, now, starts=()):
 add(
     "rate",
     "a start never lapses",
-    "worker.scheduler.limits.grant.Grant.count_stale_starts",
+    Grant.count_stale_starts,
     returns(0),
 )
 
@@ -118,34 +124,36 @@ add(
 # --- leak
 
 
-@wrap("leak", "a dead worker keeps its slots", IS_RENEWED)
+@wrap("leak", "a dead worker keeps its slots", slots.worker_renews_slots)
 def _(is_renewed, key, record, now):
     return is_renewed(key, record, EPOCH)
 
 
-@wrap("leak", "heartbeats renew slots that their worker does not know of", IS_RENEWED)
+@wrap(
+    "leak", "heartbeats renew slots that their worker does not know of", slots.worker_renews_slots
+)
 def _(is_renewed, key, record, now):
     return is_renewed(key, record and evolve(record, limits=(key,)), now)
 
 
-@wrap("leak", "a claim that was not made keeps its slot", f"{RESERVATIONS}._settle_shared_limit")
-def _(settle, reservations, *rest):
+@wrap("leak", "a claim that was not made keeps its slot", Scheduler._settle_shared_limit)
+def _(settle, scheduler, *rest):
     def end_none(key, count, now, refund):
-        reservations._grants.end(key, 0, now, refund)
+        scheduler._grants.end(key, 0, now, refund)
 
-    return settle(altered(reservations, "_grants.end", end_none), *rest)
+    return settle(altered(scheduler, "_grants.end", end_none), *rest)
 
 
 add(
     "leak",
     "unused slots are kept",
-    f"{GRANTS}.release_times",
+    Grants.release_times,
     with_altered("_write_seconds", math.inf),
 )
 add(
     "leak",
     "a stopping worker keeps its slots for its grace period",
-    "worker.claim.chores.Chores.finish",
+    Chores.finish,
     with_altered("_context.dispatcher.release_idle_slots", skip),
 )
 
@@ -153,30 +161,30 @@ add(
 # --- order
 
 
-@wrap("order", "one ended task counts for its batch", "core.dependencies._have_ended")
+@wrap("order", "one ended task counts for its batch", dependencies._have_ended)
 def _(have_ended, tasks):
     return any(have_ended([task]) for task in tasks)
 
 
-@wrap("order", "a cancelled dependency counts as completed", "core.dependencies.has_failed")
+@wrap("order", "a cancelled dependency counts as completed", dependencies.has_failed)
 def _(has_failed, task):
     return has_failed(task) and not (task and task.outcome is TaskStatus.CANCELLED)
 
 
-@wrap("order", "the cursor passes an unfinished batch", CHECKED)
+@wrap("order", "the cursor passes an unfinished batch", dependencies.checked)
 def _(checked, task, *rest):
     new = checked(task, *rest)
     has_stopped = new is not task and new.is_waiting and not _is_cut_short(task, new)
     return changed(new, cursor=new.cursor + 1) if has_stopped else new
 
 
-@wrap("order", "a check that is cut short unblocks", CHECKED)
+@wrap("order", "a check that is cut short unblocks", dependencies.checked)
 def _(checked, task, needs, facts, *rest):
     new = checked(task, needs, facts, *rest)
     return transitions.unblock(task, facts) if _is_cut_short(task, new) else new
 
 
-@wrap("order", "a replayed task does not wait", "core.transitions.replay")
+@wrap("order", "a replayed task does not wait", transitions.replay)
 def _(replay, *arguments, **options):
     return changed(replay(*arguments, **options), cursor=None)
 
@@ -184,7 +192,7 @@ def _(replay, *arguments, **options):
 add(
     "order",
     "a replay behind the cursor is missed",
-    "core.dependencies._check_rounds_needed",
+    dependencies._check_rounds_needed,
     returns(1),
 )
 
@@ -192,12 +200,12 @@ add(
 # --- cascade
 
 
-@wrap("cascade", "a cascade names the first dependency", "core.transitions.cascade")
+@wrap("cascade", "a cascade names the first dependency", transitions.cascade)
 def _(cascade, task, facts, **options):
     return cascade(task, facts, **options | {"dependency_id": task.depends_on[0]})
 
 
-@wrap("cascade", "a task that runs in any case is cancelled", CHECKED)
+@wrap("cascade", "a task that runs in any case is cancelled", dependencies.checked)
 def _(checked, task, *rest):
     strict = changed(task, on_dependency_failure="cancel")
     new = checked(strict, *rest)
@@ -207,7 +215,7 @@ def _(checked, task, *rest):
 # --- needed
 
 
-@wrap("needed", "a replay does not mark again", "client.change.replay.mark_dependencies_again")
+@wrap("needed", "a replay does not mark again", replay.mark_dependencies_again)
 def _(secure, ledger, task, *, is_dry, already_replayed):
     secure(ledger, task, is_dry=True, already_replayed=already_replayed if is_dry else ())
 
@@ -215,7 +223,7 @@ def _(secure, ledger, task, *, is_dry, already_replayed):
 @wrap(
     "needed",
     "a mark does not hold before its dependent is stored",
-    "ledger.dependencies.Dependencies.mark_prevents_pruning",
+    Dependencies.mark_prevents_pruning,
 )
 def _(mark_prevents_pruning, reader, mark, now):
     return mark_prevents_pruning(reader, evolve(mark, at=EPOCH), now)
@@ -224,25 +232,25 @@ def _(mark_prevents_pruning, reader, mark, now):
 add(
     "needed",
     "prune ignores marks",
-    "client.prune.Pruner._count_kept",
+    Pruner._count_kept,
     with_altered("_ledger.dependencies.mark_prevents_pruning", returns(False)),
 )
 add(
     "needed",
     "a needed unique task is displaced",
-    "client.submit.unique._drop_old_tasks",
+    unique._drop_old_tasks,
     with_altered("dependencies.mark_prevents_pruning", returns(False)),
 )
 add(
     "unique",
     "later runs displace a key's failure",
-    "client.submit.unique._last_failure_ids",
+    unique._last_failure_ids,
     returns(set()),
 )
 add(
     "needed",
     "a submit trusts marks of any age",
-    "client.submit.marks.MarkingResult.require_fresh_marks",
+    MarkingResult.require_fresh_marks,
     skip,
 )
 
@@ -253,7 +261,7 @@ add(
 @wrap(
     "wake",
     "the check of a join is dropped during its pause",
-    "worker.dependency_checks.DependencyChecks.add",
+    DependencyChecks.add,
 )
 def _(add_check, dependency_checks, *rest, **options):
     much_later = dict.fromkeys(
@@ -262,7 +270,7 @@ def _(add_check, dependency_checks, *rest, **options):
     add_check(altered(dependency_checks, "_paused_until", much_later), *rest, **options)
 
 
-@wrap("wake", "a check that is cut short is not continued", "core.dependencies.batches_to_wake")
+@wrap("wake", "a check that is cut short is not continued", dependencies.batches_to_wake)
 def _(woken, old, new):
     with mock.patch.object(dependencies, "MAX_READS_PER_CHECK", math.inf):
         return woken(old, new)
@@ -271,20 +279,20 @@ def _(woken, old, new):
 add(
     "wake",
     "a small join misses a failure during its submit",
-    "core.dependencies._later_batches_to_check",
+    dependencies._later_batches_to_check,
     returns(()),
 )
 add(
     "wake",
     "a result wakes nobody",
-    "worker.claim.write._apply_commit_result",
+    write._apply_commit_result,
     with_altered("dispatcher.dependency_checks.add", skip),
 )
-add("wake", "an operator's change wakes nobody", f"{LEDGER}.commit", with_altered("wake", skip))
+add("wake", "an operator's change wakes nobody", Ledger.commit, with_altered("wake", skip))
 add(
     "wake",
     "a submit does not check what has ended before",
-    "client.submit.insert._store_group",
+    insert._store_group,
     with_altered("wake", skip),
 )
 
@@ -292,12 +300,12 @@ add(
 # --- recheck
 
 
-@wrap("recheck", "a sweep overlooks that an awaited entry is gone", f"{BLOCKED}._find_in_index")
+@wrap("recheck", "a sweep overlooks that an awaited entry is gone", BlockedBatches._find_in_index)
 def _(find, blocked, wanted):
     return find(blocked, wanted) | set(wanted)
 
 
-@wrap("recheck", "sweeps skip waiting tasks", "sweeper.choosing._is_worth_a_visit")
+@wrap("recheck", "sweeps skip waiting tasks", choosing._is_worth_a_visit)
 def _(is_worth_a_visit, state, memory, found, place):
     return is_worth_a_visit(state, memory, found._replace(modified=state.began_at), place)
 
@@ -305,7 +313,7 @@ def _(is_worth_a_visit, state, memory, found, place):
 @wrap(
     "recheck",
     "a worker without a sweeper does not recheck",
-    "worker.dependency_checks.DependencyChecks.__init__",
+    DependencyChecks.__init__,
 )
 def _(init, *arguments, rechecks):
     init(*arguments, rechecks=False)
@@ -314,14 +322,14 @@ def _(init, *arguments, rechecks):
 add(
     "recheck",
     "an awaited entry is deleted late",
-    f"{LEDGER}._commit",
+    Ledger._commit,
     with_altered("store.flush", skip),
 )
-add("recheck", "a sweep overlooks ended keys", f"{BLOCKED}._ended_since", returns(frozenset()))
+add("recheck", "a sweep overlooks ended keys", BlockedBatches._ended_since, returns(frozenset()))
 add(
     "recheck",
     "a sweep trusts the index after a crash",
-    "sweeper.sweep.Sweep._recover_from_dead_workers",
+    Sweep._recover_from_dead_workers,
     with_altered("_memory.blocked.forget", skip),
 )
 
@@ -329,14 +337,14 @@ add(
 # --- replay
 
 
-@wrap("replay", "a replay stops at the first level", "client.change.replay.replay_with_dependents")
+@wrap("replay", "a replay stops at the first level", replay.replay_with_dependents)
 def _(replay, change, task_ids):
     first_level = only_once(change.ledger.dependencies.on, then=())
     ledger = altered(change.ledger, "dependencies.on", first_level)
     return replay(evolve(change, ledger=ledger), task_ids)
 
 
-@wrap("replay", "a replay lets a cascade overtake it", "client.change.replay.changed")
+@wrap("replay", "a replay lets a cascade overtake it", (replay, "changed"))
 def _(_copy, task):
     """Only a copy of a task is written, and so defeats a check that is about to cancel it."""
     return task

@@ -4,6 +4,8 @@ from datetime import timedelta
 
 from attrs import evolve
 
+from buquet.client.submit import promised
+from buquet.client.submit.append import _Append
 from buquet.core import index
 from buquet.core.model import changed
 from tests.simulation.faults.planting import Catalog
@@ -11,20 +13,17 @@ from tests.simulation.faults.planting import Catalog
 catalog = Catalog("outbox")
 add, wrap = catalog.add, catalog.wrap
 
-PROMISED = "client.submit.promised"
-CREATE_ONCE = f"{PROMISED}._create_object_once"
-SEARCH_FROM = "client.submit.append._Append._search_from"
 
-add("index", "an old id dates a first entry", f"{PROMISED}.MAX_ENTRY_AGE", timedelta(days=1))
-add("index", "a fast clock dates a first entry", f"{PROMISED}.MAX_ENTRY_LEAD", timedelta(days=1))
+add("index", "an old id dates a first entry", (promised, "MAX_ENTRY_AGE"), timedelta(days=1))
+add("index", "a fast clock dates a first entry", (promised, "MAX_ENTRY_LEAD"), timedelta(days=1))
 
 
-@wrap("outbox", "a relay writes a first entry", f"{PROMISED}.store")
+@wrap("outbox", "a relay writes a first entry", promised.store)
 def _(store, ledger, group, *rest):
     return store(ledger, [evolve(item, is_repeat=False) for item in group], *rest)
 
 
-@wrap("G2|G4", "a relay replaces a stored batch", CREATE_ONCE)
+@wrap("G2|G4", "a relay replaces a stored batch", promised._create_object_once)
 def _(_create, ledger, new):
     def edit(batch, facts):
         return index.with_tasks(batch, new.tasks, facts.now, facts.tail, wake=True)
@@ -32,6 +31,6 @@ def _(_create, ledger, new):
     return list(ledger.change(new.id, edit, absent=changed(new, tasks=())).batch.tasks)
 
 
-@wrap("once", "a row's later write searches only the last batch", SEARCH_FROM)
+@wrap("once", "a row's later write searches only the last batch", _Append._search_from)
 def _(*_):
     return []

@@ -3,22 +3,24 @@
 from contextlib import suppress
 from datetime import timedelta
 
+from buquet.client.prune import Pruner
+from buquet.core.commit import Commit
 from buquet.errors import StoreError
+from buquet.ledger.reader import BatchReader
+from buquet.store.journal import Journal
 from tests.simulation.faults.planting import Catalog, returns, skip, with_altered
 
 catalog = Catalog("journal")
 add, wrap = catalog.add, catalog.wrap
 
-JOURNAL = "store.journal.Journal"
 
-
-@wrap("journal", "entries are deleted before their record", f"{JOURNAL}.record_and_delete")
+@wrap("journal", "entries are deleted before their record", Journal.record_and_delete)
 def _(_record_and_delete, journal, keys):
     journal._store.delete(keys)
     journal.record([key for key in keys if key.startswith("ready/")])
 
 
-@wrap("journal", "entries are deleted although their record has failed", f"{JOURNAL}.record")
+@wrap("journal", "entries are deleted although their record has failed", Journal.record)
 def _(record, journal, entries):
     with suppress(StoreError):
         record(journal, entries)
@@ -27,19 +29,19 @@ def _(record, journal, entries):
 add(
     "journal",
     "a stale entry is deleted without a record",
-    "ledger.reader.BatchReader._delete_stale_entry",
+    BatchReader._delete_stale_entry,
     with_altered("journal", None),
 )
-add("journal", "archiving writes no record", "core.commit.Commit.entries_to_record", returns([]))
+add("journal", "archiving writes no record", Commit.entries_to_record, returns([]))
 add(
     "journal",
     "a process that may not write records keeps it to itself",
-    f"{JOURNAL}._skip_records",
+    Journal._skip_records,
     with_altered("move_start", skip),
 )
 
 
-@wrap("journal", "records are skipped for longer than was said", f"{JOURNAL}.move_start")
+@wrap("journal", "records are skipped for longer than was said", Journal.move_start)
 def _(move_start, journal, moment):
     move_start(journal, min(moment, journal._store.latest() + timedelta(seconds=5)))
 
@@ -47,7 +49,7 @@ def _(move_start, journal, moment):
 add(
     "journal",
     "a prune deletes records that lists rely on",
-    "client.prune.Pruner._prune_journal",
+    Pruner._prune_journal,
     with_altered("_ledger.journal.move_start", skip),
 )
-add("index", "a prune leaves the journal", "client.prune.Pruner._prune_journal", skip)
+add("index", "a prune leaves the journal", Pruner._prune_journal, skip)

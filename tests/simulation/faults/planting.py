@@ -13,15 +13,18 @@ from unittest import mock
 
 from attrs import field, frozen
 
+Target = Callable[..., Any] | property | MemberDescriptorType | tuple[object, str]
+
 
 @frozen
 class Fault:
     """A replacement for a function, method, property or constant."""
 
     name: str
-    target: str
-    """Its path within buquet. A constant, or a name that the module has imported, is replaced for
-    that module only."""
+    target: Target
+    """The function, method or property itself, so that an editor finds it when you rename it.
+    Anything else is given as its owner and its name. A constant, or a name that a module has
+    imported, is replaced for that module only."""
     replacement: Any
     """The new value of a constant. Otherwise a function, which is called with the original and
     then the arguments."""
@@ -32,9 +35,8 @@ class Fault:
         Raises:
             AttributeError: if the target does not exist.
         """
-        path, _, name = self.target.rpartition(".")
-        owner, new = pkgutil.resolve_name(f"buquet.{path}"), self.replacement
-        old = getattr(owner, name)
+        owner, name = _owner_and_name(self.target)
+        old, new = getattr(owner, name), self.replacement
         if isinstance(old, property):
             return mock.patch.object(owner, name, property(partial(new, old.fget)))
         if isinstance(old, MemberDescriptorType):  # a cached property of a class with slots
@@ -45,6 +47,16 @@ class Fault:
         if isinstance(old, FunctionType) and old.__module__ == owner.__name__:
             return _redirected(old, new)
         return _rebound(owner, name, partial(new, old) if callable(old) else new)
+
+
+def _owner_and_name(target: Target) -> tuple[object, str]:
+    if isinstance(target, tuple):
+        return target
+    if isinstance(target, MemberDescriptorType):
+        return target.__objclass__, target.__name__
+    function = target.fget if isinstance(target, property) else target
+    path, _, name = function.__qualname__.rpartition(".")
+    return pkgutil.resolve_name(f"{function.__module__}:{path}"), name
 
 
 @frozen
@@ -67,13 +79,13 @@ class Catalog:
     faults: list[SimulatedFault] = field(factory=list)
 
     def add(
-        self, breaks: str, name: str, target: str, replacement: Any, spins: bool = False
+        self, breaks: str, name: str, target: Target, replacement: Any, spins: bool = False
     ) -> None:
         """Add a fault."""
         self.faults.append(SimulatedFault(name, target, replacement, breaks, self.family, spins))
 
     def wrap(
-        self, breaks: str, name: str, target: str, spins: bool = False
+        self, breaks: str, name: str, target: Target, spins: bool = False
     ) -> Callable[[Any], None]:
         """Add a fault whose replacement is the decorated function."""
         return partial(self.add, breaks, name, target, spins=spins)

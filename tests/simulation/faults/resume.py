@@ -3,8 +3,10 @@
 Codes such as G4 refer to the numbered guarantees in docs/guarantees.md.
 """
 
-from buquet.core import transitions
+from buquet.core import codec, transitions
 from buquet.core.model import changed
+from buquet.ledger.worker_records import WorkerRecords
+from buquet.worker.claim import write
 from tests.simulation.faults.planting import Catalog
 
 catalog = Catalog("resume")
@@ -13,22 +15,22 @@ add, wrap = catalog.add, catalog.wrap
 add(
     "resume",
     "an attempt leaves no progress",
-    "core.transitions.with_progress",
+    transitions.with_progress,
     lambda _, task, progress: task,
 )
 
 
-@wrap("resume", "an attempt without a report erases the progress", "core.transitions.with_progress")
+@wrap("resume", "an attempt without a report erases the progress", transitions.with_progress)
 def _(_with_progress, task, progress):
     return changed(task, last_progress=progress)
 
 
-@wrap("resume", "a new input keeps the progress", "core.transitions.replace")
+@wrap("resume", "a new input keeps the progress", transitions.replace)
 def _(replace, task, facts, **terms):
     return changed(replace(task, facts, **terms), last_progress=task.last_progress)
 
 
-@wrap("resume", "a new input from 0.5 keeps the progress", "core.codec._without_outdated_progress")
+@wrap("resume", "a new input from 0.5 keeps the progress", codec._without_outdated_progress)
 def _(check, task, progress):
     unchanged = changed(task, version=progress.extra["version"], history=())
     return changed(task, last_progress=check(unchanged, progress).last_progress)
@@ -37,14 +39,14 @@ def _(check, task, progress):
 @wrap(
     "resume",
     "a recovery takes the report of any claim",
-    "ledger.worker_records.WorkerRecords.last_report",
+    WorkerRecords.last_report,
 )
 def _(_last_report, records, task):
     record = records._lapsed.get(task.worker_id)
     return record and record.progress.get(task.id)
 
 
-@wrap("resume|G4", "progress is stored without the lease", "worker.claim.write.with_outcomes")
+@wrap("resume|G4", "progress is stored without the lease", write.with_outcomes)
 def _(with_outcomes, batch, outcomes, lease_ids, facts):
     reports = {outcome.claim.task.id: outcome.claim.progress for outcome in outcomes}
     batch = transitions.change_tasks(

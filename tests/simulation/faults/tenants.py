@@ -1,5 +1,6 @@
 """Planted faults of the round robin: a tenant's tasks would wait beside a free thread."""
 
+from buquet.worker.scheduler.backlog.round_robin import RoundRobin
 from tests.simulation.faults.planting import Catalog
 
 catalog = Catalog("tenants")
@@ -9,7 +10,7 @@ wrap = catalog.wrap
 @wrap(
     "idle",
     "a tenant gets one task at a time",
-    "worker.scheduler.backlog.round_robin.RoundRobin.first",
+    RoundRobin.first,
 )
 def _(first, round_robin, may_start, plain_item):
     def is_without_claims(batch):

@@ -37,6 +37,9 @@ def task(kind, **options):
 class Driver:
     """Plays the threads and the store of a worker."""
 
+    seconds = 0
+    """The monotonic time at which attempts start."""
+
     def __init__(self, *events, threads=2, is_remote=True, is_database=False):
         minute = timedelta(minutes=1)
         settings = Settings(
@@ -61,9 +64,7 @@ class Driver:
             getattr(self, name)(*arguments)
 
     def at(self, seconds, may_claim=True):
-        self.scheduler.update(
-            NOW + seconds, seconds, may_claim=may_claim, idle_threads=2, unstarted_tasks=0
-        )
+        self.scheduler.update(NOW + seconds, seconds, may_claim=may_claim, idle_threads=2)
 
     def pause(self, *names):
         self.scheduler.pauses_read(names)
@@ -87,39 +88,47 @@ class Driver:
         self.index.append(entry.key)
 
     def scan(self, kind=ScanKind.LOOK_BACK):
-        request = self.scheduler.finder.scan_begun(kind)
+        request = self.scheduler.scan_begun(kind)
         while request:
             page = [Listed(key, MOMENT) for key in self.index if key > request.after]
-            request = self.scheduler.finder.page_listed(kind, page[: request.limit]).next_page
+            request = self.scheduler.page_listed(kind, page[: request.limit]).next_page
         self.scheduler.scan_ended(kind)
 
     def ask(self, kind, key, record):
-        requests = self.scheduler.limit_requests
         request = LimitRequest(key, OPTIONS[kind]["limit"], kind, tasks=1)
-        assert requests.begin(request)
-        write = requests.decide_write(request, record, 0)
-        requests.postpone_batches_if_closed(key)
-        requests.end(request, write)
+        self.request(request, record)
+
+    def request(self, request, record):
+        assert self.scheduler.begin_limit_request(request)
+        self.scheduler.limit_request_ended(request, self.scheduler.limit_read(request, record, 0))
+
+    def write(self, reserved, wins, *, starts=True):
+        """Claim some of a reservation's tasks, and return the claims."""
+        details = {"limit": reserved.limit, "is_old": reserved.is_old, "tenant": reserved.tenant}
+        claims = [Claim(each, 0, **details) for each in reserved.tasks[:wins]]
+        self.scheduler.claims_written(reserved, claims)
+        return [self.scheduler.start_claim(self.seconds) for _ in claims] if starts else claims
 
     def claim(self, kind, key="", *, wins=1):
         if key:
             self.ask(kind, key, LimitRecord())
-        reserved = self.scheduler.reservations.reserve("", [task(kind)], key, is_next=True)
-        self.scheduler.reservations.settle(reserved, wins)
-        self.claims.append(Claim(reserved.tasks[0], 0, limit=key))
+        reserved = self.scheduler.reserve("", [task(kind)], key, is_next=True)
+        for claim in self.write(reserved, wins):
+            self.scheduler.attempt_ended(claim, 0)  # it keeps its limits until `finish`
+            self.claims.append(claim)
 
     def lose(self, kind, key=""):
         self.claim(kind, key, wins=0)
 
     def finish(self):
-        self.scheduler.reservations.claim_ended(self.claims.pop())
+        self.scheduler.claims_ended([self.claims.pop()])
 
     def order(self):
         """Return the numbers of the entries, as they are handed out."""
         found = []
-        while first := self.scheduler.order.first():
+        while first := self.scheduler.first_batch():
             found.append(first.entry.micros)
-            self.scheduler.reads.begin(first)
-            self.scheduler.finder.entry_dropped(first.entry.key)
-            self.scheduler.reads.end([first])
+            self.scheduler.begin_read(first)
+            self.scheduler.entry_dropped(first.entry.key)
+            self.scheduler.reads_ended([first])
         return found

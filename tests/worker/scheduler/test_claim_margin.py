@@ -11,7 +11,7 @@ def driver_after_miss(*entries, seconds_later=0):
     for options in entries:
         driver.submit(**options)
     driver.scan()
-    driver.scheduler.claim_margin.note_miss(2.5)
+    driver.scheduler._margin.note_miss(2.5)
     driver.at(seconds_later)
     return driver
 
@@ -22,7 +22,7 @@ def test_slow_claims_alone_do_not_change_the_order():
     driver.submit(ttl=8)
     driver.scan()
 
-    driver.scheduler.claim_margin.note_lead_time(2.5)
+    driver.scheduler._margin.note_lead_time(2.5)
     driver.at(0)
 
     assert driver.order() == [0, 1]
@@ -52,12 +52,12 @@ def test_demoted_task_waits_for_its_limit():
 
 @pytest.mark.parametrize(("seconds", "margin"), [(0, 2.5), (10, 2), (60, 0), (-60, 0)])
 def test_margin_shrinks_over_time(seconds, margin):
-    assert driver_after_miss(seconds_later=seconds).scheduler.claim_margin.seconds == margin
+    assert driver_after_miss(seconds_later=seconds).scheduler._margin.seconds == margin
 
 
 @pytest.mark.parametrize("threads", [1, 8, 100])
 def test_stall_of_every_thread_leaves_no_margin(threads):
-    margin = Driver(threads=threads).scheduler.claim_margin
+    margin = Driver(threads=threads).scheduler._margin
 
     for _ in range(threads):
         margin.note_miss(30)
@@ -66,7 +66,7 @@ def test_stall_of_every_thread_leaves_no_margin(threads):
 
 
 def test_fast_starts_undo_the_margin_of_a_slow_spell():
-    margin = Driver(threads=2).scheduler.claim_margin
+    margin = Driver(threads=2).scheduler._margin
     for _ in range(8):
         margin.note_miss(15)
     assert margin.seconds > 15

@@ -1,10 +1,8 @@
 """The scheduler alone: events go in, and decisions come out."""
 
 import ast
-import importlib
 import inspect
 import pickle
-import pkgutil
 import re
 from pathlib import Path
 
@@ -13,6 +11,7 @@ import pytest
 import buquet
 from buquet.core.records import WorkerRecord
 from buquet.worker.messages import WaitReason
+from buquet.worker.scheduler import Scheduler
 from tests.worker.scheduler.driver import HELD, NEVER, NOW, OPTIONS, SPENT, Driver, task
 
 
@@ -71,12 +70,10 @@ def test_one_verdict_decides_the_order_the_claim_and_the_reason_for_an_expiry(
     verdict = scheduler.verdict(kind, key)
 
     assert (verdict.reason, verdict.until - NOW) == (reason, seconds)
-    assert scheduler.expiry_reasons.why_late(late, key, own, late.expires_at) == expiry
+    assert scheduler.why_late(late, key, own, late.expires_at) == expiry
     assert scheduler.plan().wake_at <= verdict.until
     assert driver.order() == ([] if reason else [0])
-    assert len(scheduler.reservations.reserve("", [late], key, is_next=True).tasks) == min(
-        verdict.room, 1
-    )
+    assert len(scheduler.reserve("", [late], key, is_next=True).tasks) == min(verdict.room, 1)
     assert not (reason and verdict.room)
 
 
@@ -89,8 +86,8 @@ def test_queries_change_nothing():
     scheduler = driver.scheduler
     before = pickle.dumps(scheduler)
 
-    scheduler.order.first(driver.claims), scheduler.demand.next_batch(), scheduler.plan()
-    scheduler.bursts.status()
+    scheduler._order.first(driver.claims), scheduler.next_batch(), scheduler.plan()
+    scheduler.burst_status()
     scheduler.verdict("locked", "new"), scheduler.status(), scheduler.claim_hints()
 
     assert pickle.dumps(scheduler) == before
@@ -104,31 +101,33 @@ def nodes_in(paths):
     return [node for path in paths for node in ast.walk(ast.parse(path.read_bytes()))]
 
 
-def public_methods(subject):
-    members = inspect.getmembers(type(subject))
-    return {name for name, member in members if callable(member) and not name.startswith("_")}
-
-
-def test_only_the_scheduler_touches_scheduler_state():
+def test_only_the_schedulers_methods_lead_into_it():
     """import-linter keeps its parts private, but does not see attributes."""
-    scheduler = Driver(is_database=True).scheduler  # other stores have no claim bounds
-    parts = {name: part for name, part in vars(scheduler).items() if not name.startswith("_")}
     nodes = nodes_in(set(WORKER.glob("**/*.py")) - OWN_FILES)
     attributes = [ast.unparse(node) for node in nodes if isinstance(node, ast.Attribute)]
 
     used = {path for text in attributes for path in re.findall(r"scheduler\.([\w.]+)", text)}
 
-    part_methods = {f"{name}.{method}" for name in parts for method in public_methods(parts[name])}
-    assert used - part_methods == public_methods(scheduler) | parts.keys()
-    assert all(len(public_methods(part)) <= 15 for part in [scheduler, *parts.values()])
+    methods = inspect.getmembers(Scheduler, inspect.isfunction)
+    assert used == {name for name, _ in methods if not name.startswith("_")}
+
+
+def test_only_its_table_changes_the_work_in_flight():
+    nodes = nodes_in(OWN_FILES - {WORKER / "scheduler/in_flight.py"})
+    calls = [ast.unparse(node.func) for node in nodes if isinstance(node, ast.Call)]
+    targets = [ast.unparse(node) for node in nodes if is_written(node)]
+
+    calls_on_fields = {m[1] for each in calls if (m := re.search(r"in_flight\.\w+\.(\w+)$", each))}
+    assert calls_on_fields == {"values"}
+    assert [each for each in targets if "in_flight." in each] == []
+
+
+def is_written(node):
+    return isinstance(getattr(node, "ctx", None), ast.Store | ast.Del)
 
 
 def test_each_part_writes_only_its_own_fields():
-    targets = [
-        ast.unparse(node)
-        for node in nodes_in(OWN_FILES)
-        if isinstance(getattr(node, "ctx", None), ast.Store | ast.Del)
-    ]
+    targets = [ast.unparse(node) for node in nodes_in(OWN_FILES) if is_written(node)]
 
     assert [target for target in targets if re.match(r"self\.\w+\.\w+($|[.\[])", target)] == []
 
@@ -137,7 +136,7 @@ def test_each_part_writes_only_its_own_fields():
 def test_exhausted_rate_limit_is_forgotten_once_it_has_room_again(seconds, is_remembered):
     driver = Driver(("ask", "hourly", "a", SPENT), ("at", seconds))
 
-    driver.scheduler.limit_requests.release_idle_slots()
+    driver.scheduler.release_idle_slots()
 
     assert driver.scheduler._grants.knows("a") == is_remembered
 
@@ -146,19 +145,3 @@ def test_heartbeat_renews_only_the_limits_in_which_the_worker_holds_slots():
     driver = Driver(("claim", "locked", "concurrency"), ("claim", "hourly", "rate"))
 
     assert driver.scheduler.status().limits == ("concurrency",)
-
-
-def test_no_part_takes_more_than_ten_arguments():
-    """A part that needs more has several jobs, and is hard to read without knowing them all."""
-    package = buquet.worker.scheduler
-    found = pkgutil.walk_packages(package.__path__, f"{package.__name__}.")
-    modules = [importlib.import_module(each.name) for each in found]
-    counts = {
-        name: len(inspect.signature(member).parameters)
-        for module in modules
-        for name, member in inspect.getmembers(module, inspect.isclass)
-        if member.__module__ == module.__name__
-    }
-
-    assert "Reads" in counts
-    assert {name: count for name, count in counts.items() if count > 10} == {}

@@ -24,6 +24,7 @@ from buquet.worker.jobs import MAX_RESULT_WRITE_DELAY_SECONDS
 from buquet.worker.messages import Candidate
 from buquet.worker.scheduler.backlog.lanes import NO_TENANT, LaneKey
 from buquet.worker.scheduler.backlog.tiers import HeapItem
+from buquet.worker.scheduler.in_flight import InFlight
 from buquet.worker.scheduler.roster import Roster
 
 MAX_NEW_TENANTS_IN_A_ROW = 7
@@ -49,25 +50,12 @@ class _Standing:
 
     is_new: bool = True
     """Whether the tenant has had no turn here since it last had nothing to run."""
-    claims: int = 0
-    """Its tasks that are running or claimed, and its batches that are being read."""
-    claims_by_kind: defaultdict[str, int] = field(factory=lambda: defaultdict(int))
     virtual_runtimes: dict[tuple[int, str], float] = field(factory=dict)
     """Its thread time, by priority and kind, so that a slow report doesn't delay its emails."""
     last_costs: dict[tuple[int, str], float] = field(factory=dict)
     """The cost of its last attempt, by priority and kind."""
     slow_kinds: set[str] = field(factory=set)
     """The kinds whose last attempt for this tenant took too long for prefetch."""
-
-    def claims_against(self, kind: str) -> int:
-        """Return how many claims count against the tenant, if its next task is of this kind.
-
-        Beside many busy tenants, one claim is enough to lose every turn. So a report of an hour
-        does not count against its tenant's mails.
-        """
-        # A new tenant has no claims yet, only reads in progress. They always count, or a second
-        # read would give the tenant two first turns.
-        return self.claims if self.is_new or self.claims_by_kind.get(kind) else 0
 
 
 class _Place(NamedTuple):
@@ -91,6 +79,7 @@ class _Place(NamedTuple):
 class RoundRobin:
     """The tenants that have due batches or claims in one worker."""
 
+    _in_flight: InFlight
     _roster: Roster
     _threads: int
     heaps: dict[str, dict[LaneKey, list[HeapItem]]] = field(factory=dict)
@@ -107,7 +96,9 @@ class RoundRobin:
     """By priority, the highest runtime at which a turn has begun. Lag is measured from here, so
     with one value for all, a busy higher priority would wipe out the debts of a lower one."""
     _new_tenants_in_a_row: int = 0
-    _tenants_with_several_claims: int = 0
+
+    def __attrs_post_init__(self) -> None:
+        self._in_flight.watch_tenants(self._line_up_in_all_lanes)
 
     def __contains__(self, tenant: str) -> bool:
         return tenant in self._standings
@@ -133,9 +124,10 @@ class RoundRobin:
         """Ignore a tenant's only claim, so that one hanging task doesn't delay its other tasks.
 
         This applies only while no tenant has several claims. Otherwise, each tenant with long tasks
-        would end up with two threads, and a few such tenants would occupy all threads.
+        would end up with two threads, and a few such tenants would occupy all threads. Tasks
+        without `fair` don't count, since they often have several claims.
         """
-        if self._tenants_with_several_claims or self._threads < MIN_THREADS_TO_WAIVE_A_CLAIM:
+        if self._in_flight.tenants_with_several or self._threads < MIN_THREADS_TO_WAIVE_A_CLAIM:
             return place
         return place._replace(claims=0) if place.has_lone_claim else place
 
@@ -171,8 +163,20 @@ class RoundRobin:
         standing = self._standings[item.candidate.tenant]
         runtime = self._runtime(item.candidate.tenant, -item.negated_priority, item.candidate.kind)
         order = self._order_among_new_tenants(item) if standing.is_new else (runtime,)
-        claims = standing.claims_against(item.candidate.kind)
+        claims = self._claims_against(item.candidate.tenant, item.candidate.kind)
         return _Place(item.negated_priority, claims, standing.is_new, order, item)
+
+    def _claims_against(self, tenant: str, kind: str) -> int:
+        """Return how many claims and reads count against a tenant whose next task is of this kind.
+
+        Beside many busy tenants, one claim is enough to lose every turn. So a report of an hour
+        does not count against its tenant's mails.
+        """
+        # A new tenant has no claims yet, only reads in progress. They always count, or a second
+        # read would give the tenant two first turns.
+        has_this_kind = self._in_flight.by_tenant_and_kind[tenant, kind]
+        is_counted = has_this_kind or self._standings[tenant].is_new
+        return self._in_flight.by_tenant[tenant] if is_counted else 0
 
     def _runtime(self, tenant: str, priority: int, kind: str) -> float:
         """Return a tenant's thread time for a kind. One without any is level with the others."""
@@ -251,24 +255,11 @@ class RoundRobin:
 
     # --- events
 
-    def count_claims(self, tenant: str, kind: str, count: int) -> None:
-        """Count a tenant's claims or reads. A negative count ends them."""
-        standing = self._standings[tenant]
-        had_several_claims = standing.claims > 1
-        standing.claims += count
-        standing.claims_by_kind[kind] += count
-        # Tasks without `fair` don't count. They often have several claims, which would turn off
-        # `_waive_lone_claim` for all tenants.
-        if tenant:
-            self._tenants_with_several_claims += (standing.claims > 1) - had_several_claims
-            self._line_up_in_all_lanes(tenant)
-
-    def note_turn(self, tenant: str, kind: str, claims: int) -> None:
+    def note_turn(self, tenant: str) -> None:
         """Record that a tenant's tasks are being claimed."""
         standing = self._standings[tenant]
         self._new_tenants_in_a_row = self._new_tenants_in_a_row + 1 if standing.is_new else 0
         standing.is_new = False
-        self.count_claims(tenant, kind, claims)
 
     def charge_turn(self, tenant: str, priority: int, kind: str, seconds: float) -> None:
         """Advance the virtual time to a tenant whose turn begins, and charge it for the turn."""
@@ -324,6 +315,6 @@ class RoundRobin:
 
     def keep_only(self, tenants: Collection[str]) -> None:
         """Forget all other tenants that have no claims. Call it only while no batch is queued."""
-        for tenant, standing in tuple(self._standings.items()):
-            if tenant and tenant not in tenants and not standing.claims:
+        for tenant in tuple(self._standings):
+            if tenant and tenant not in tenants and tenant not in self._in_flight.by_tenant:
                 del self._standings[tenant]

@@ -7,7 +7,7 @@ the queue for their deadlines bypass the round robin, so they aren't charged.
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from statistics import median_low
 
 from attrs import define, field
@@ -19,15 +19,15 @@ from buquet.worker.scheduler.backlog.ready_queue import ReadyQueue
 from buquet.worker.scheduler.backlog.round_robin import RoundRobin
 from buquet.worker.scheduler.choosing.order import Order
 from buquet.worker.scheduler.estimates import Estimates
+from buquet.worker.scheduler.in_flight import InFlight
 from buquet.worker.scheduler.limits.rules import Rules
-from buquet.worker.scheduler.load import Load
 
 
 @define(eq=False)
 class Charges:
     """Works out what a tenant's claims and attempts cost."""
 
-    _load: Load
+    _in_flight: InFlight
     _order: Order
     _queue: ReadyQueue
     _round_robin: RoundRobin
@@ -37,33 +37,28 @@ class Charges:
     """In monotonic seconds. It is kept only while there are tenants."""
 
     def note_turn(self, tenant: str, kind: str, tasks: Sequence[Task], *, is_old: bool) -> None:
-        """Count the tasks that a tenant is about to claim, and charge it for the requests."""
+        """Record that a tenant is about to claim tasks, and charge it for the requests."""
         has_tenants = tenant or self._round_robin.heaps
         if has_tenants and is_old:
             seconds = self._estimates.request_seconds
             self._round_robin.charge_turn(tenant, tasks[0].priority, kind, seconds)
-        self._round_robin.note_turn(tenant, kind, len(tasks))
+        self._round_robin.note_turn(tenant)
 
-    def refund(self, tenant: str, kind: str, count: int) -> None:
-        """Stop counting tasks that a tenant hasn't claimed after all."""
-        self._round_robin.count_claims(tenant, kind, -count)
-
-    def attempt_ended(self, claim: Claim, seconds: float, other_claims: Collection[Claim]) -> None:
-        """Stop counting a claim, and charge its tenant for the attempt if it has started."""
+    def attempt_ended(self, claim: Claim, seconds: float) -> None:
+        """Charge a claim's tenant for its attempt, if that has started."""
         has_tenants = claim.tenant or self._round_robin.heaps
         if has_tenants and claim.started_at is not None:
             self._round_robin.note_duration(claim.tenant, claim.kind, seconds)
             ended_at = claim.started_at + seconds
             if claim.is_old:
-                max_cost = self._max_cost(claim.tenant, other_claims, ended_at)
+                max_cost = self._max_cost(claim.tenant, ended_at)
                 cost = self._cost_of_attempt(claim.kind, min(seconds, max_cost))
                 self._round_robin.charge_attempt(
                     claim.tenant, claim.task.priority, claim.kind, cost
                 )
             self._last_attempt_ended_at = ended_at
-        self._round_robin.count_claims(claim.tenant, claim.kind, -1)
 
-    def _max_cost(self, tenant: str, claims: Collection[Claim], now: float) -> float:
+    def _max_cost(self, tenant: str, now: float) -> float:
         """Return the most thread time that a tenant can be charged for one attempt.
 
         The limit is about twice the duration of the tasks that other tenants are running. One slow
@@ -72,7 +67,7 @@ class Charges:
         """
         starts = [
             claim.started_at
-            for claim in claims
+            for claim in self._in_flight.claims
             if claim.tenant != tenant and claim.started_at is not None
         ]
         # Threads that run quick tasks are often between two tasks. If no other tenant has a task
@@ -90,7 +85,7 @@ class Charges:
         spacing = self._rules.rate_spacing(kind)
         if not spacing or self._queue.first(self._waits_only_for_thread):
             return seconds
-        return spacing if self._load.free_threads > 0 else max(spacing, seconds)
+        return spacing if self._in_flight.free_threads > 0 else max(spacing, seconds)
 
     def _waits_only_for_thread(self, batch: Candidate) -> bool:
         return not self._rules.rate_spacing(batch.kind) and self._order.may_start(batch)

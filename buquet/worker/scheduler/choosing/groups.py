@@ -1,7 +1,10 @@
-"""Chooses the batches that are claimed together, on a store that can write many in one commit.
+"""Says which batches are claimed together, on a store that can write many in one commit.
 
 A task that was submitted alone has a batch of its own. If it is short, a commit for each claim
 would take longer than the task.
+
+On PostgreSQL, a round trip makes small groups costly, so a group may mix kinds. But peers can't run
+the tasks in a group, and a kill delays them all, so a group is sized for the free threads.
 """
 
 from __future__ import annotations
@@ -12,10 +15,11 @@ from attrs import define
 
 from buquet.core.model import Batch
 from buquet.worker.messages import Candidate
-from buquet.worker.scheduler.choosing.order import Order
-from buquet.worker.scheduler.choosing.reads import Reads
 from buquet.worker.scheduler.estimates import Estimates
+from buquet.worker.scheduler.in_flight import InFlight
 from buquet.worker.scheduler.limits.rules import Rules
+from buquet.worker.scheduler.remote.claim_bounds import ClaimBounds
+from buquet.worker.scheduler.roster import Roster
 
 MAX_BATCHES_PER_CLAIM = 100
 """The most one-task batches that are claimed in one call, on a store that groups its commits."""
@@ -23,18 +27,47 @@ MAX_BATCHES_PER_CLAIM = 100
 
 @define(eq=False)
 class Groups:
-    """Forms groups of one-task batches of one kind. `RemoteGroups` has the rules for PostgreSQL."""
+    """The rules for groups of one-task batches."""
 
-    _order: Order
-    _reads: Reads
+    _in_flight: InFlight
+    _roster: Roster
     _rules: Rules
     _estimates: Estimates
+    _threads: int
     _groups_commits: bool
     """Whether the store can claim many batches with one write. S3 can't, so it has no groups."""
+    _bounds: ClaimBounds | None
+    """Only PostgreSQL has these."""
 
     def admits(self, batch: Candidate) -> bool:
         """Return whether a batch can be part of a group."""
+        # Prefetched tasks go before a more urgent task, but a lone thread keeps the exact order.
+        is_lone_thread = self._bounds and self._threads == 1 and not self._roster.peers
+        if is_lone_thread and batch.kind not in self._rules.at_most_once_kinds:
+            return False
         return self._groups_commits and batch.tasks <= 1 and not self._rules.is_limited(batch.kind)
+
+    def max_size(self, first_batch: Candidate) -> int:
+        """Return the most batches in a group. Only tasks short enough to prefetch form groups."""
+        if not self.admits(first_batch):
+            return 1
+        return min(self._estimates.prefetch_count(first_batch.kind), MAX_BATCHES_PER_CLAIM)
+
+    def fits(self, batch: Candidate, first_batch: Candidate, size: int) -> bool:
+        """Return whether a batch may join a group of this size, which began with `first_batch`."""
+        if self._bounds is None:
+            return batch.tasks <= 1 and batch.kind == first_batch.kind
+        # Races for a peer's share would delay the tasks of this worker's own share.
+        if self._roster.may_be_taken(batch) != self._roster.may_be_taken(first_batch):
+            return False
+        is_small = size < self.size_for_free_threads(batch.kind)
+        return is_small and self._bounds.has_room_to_read(batch) and self.admits(batch)
+
+    def size_for_free_threads(self, kind: str) -> float:
+        """Return how many tasks of a kind the free threads may claim together on PostgreSQL."""
+        # Busy threads may stay busy for long, while a peer could run the tasks.
+        free_share = (max(self._in_flight.free_threads, 0) + 1) / self._threads
+        return free_share * self._estimates.prefetch_count(kind)
 
     def keeps_copy(self, batch: Batch, now: datetime) -> bool:
         """Return whether a batch that was read, but not claimed, is kept for a free thread.
@@ -49,26 +82,3 @@ class Groups:
         if not is_at_most_once or task.lost_count or self._rules.is_limited(task.kind):
             return False
         return task.is_available_at(now)
-
-    def begin(self, first_batch: Candidate) -> list[Candidate]:
-        """Return more batches to claim together with one, and record that they are being read.
-
-        A group has no more tasks than the worker may prefetch, so only short tasks form groups.
-        """
-        batches: list[Candidate] = []
-        if not self.admits(first_batch):
-            return batches
-        max_size = min(self._estimates.prefetch_count(first_batch.kind), MAX_BATCHES_PER_CLAIM)
-        for size in range(1, max_size):
-            batch = self._order.first()
-            if batch is None or batch.tasks > 1 or not self._order.allows_prefetch(batch):
-                break
-            if not self._fits(batch, first_batch, size):
-                break
-            self._reads.begin(batch, joins_group=True)
-            batches.append(batch)
-        return batches
-
-    def _fits(self, batch: Candidate, first_batch: Candidate, _size: int, /) -> bool:
-        """Return whether a batch may join a group of this size, which began with `first_batch`."""
-        return batch.kind == first_batch.kind

@@ -12,11 +12,12 @@ from __future__ import annotations
 
 import math
 
-from attrs import define, field
+from attrs import define
 
 from buquet.worker.messages import Candidate
 from buquet.worker.scheduler.backlog.ready_queue import Choice
 from buquet.worker.scheduler.estimates import Estimates
+from buquet.worker.scheduler.in_flight import InFlight
 from buquet.worker.scheduler.limits.rules import Rules
 from buquet.worker.scheduler.load import Load
 
@@ -43,14 +44,11 @@ class OldTaskQuota:
     """Tracks the starts and thread time that older tasks have lost to urgent tasks."""
 
     _load: Load
+    _in_flight: InFlight
     _rules: Rules
     _estimates: Estimates
     _jumps: int = 0
     _owed_seconds: float = 0.0
-    _old_read_keys: set[str] = field(factory=set)
-    _urgent_read_keys: set[str] = field(factory=set)
-    _reserved_old_tasks: int = 0
-    _urgent_claims: int = 0
 
     def may_jump(self, urgent_batch: Candidate, oldest_batch: Candidate) -> bool:
         """Return whether an urgent batch goes before the oldest batch of its priority."""
@@ -100,8 +98,8 @@ class OldTaskQuota:
     def _thread_use(self, kind: str, priority: int) -> _ThreadUse:
         """Count the threads that old tasks of a kind and priority share, and those they use."""
         use = _ThreadUse(self._load.threads)
-        use.unstarted_old_tasks = len(self._old_read_keys) + self._reserved_old_tasks
-        for claim in self._load.claims:
+        use.unstarted_old_tasks = self._in_flight.unclaimed_old_tasks
+        for claim in self._in_flight.claims:
             has_higher_priority = claim.task.priority > priority
             if claim.started_at is None:
                 if claim.is_old and not has_higher_priority:
@@ -130,33 +128,10 @@ class OldTaskQuota:
     def count_time(self, seconds: float, *, is_old: bool) -> None:
         """Count the time for which an attempt has had a thread."""
         if not is_old:
-            self._urgent_claims -= 1
             self._owed_seconds += seconds / URGENT_PER_OLD
             return
         # Old tasks can't repay more than they are owed. Urgent tasks that are still running have
         # not been counted yet, so their time so far is included in that bound.
-        uncounted_seconds = self._estimates.running_urgent_seconds() if self._urgent_claims else 0.0
+        has_urgent = self._in_flight.jumped_claims
+        uncounted_seconds = self._estimates.running_urgent_seconds() if has_urgent else 0.0
         self._owed_seconds = max(self._owed_seconds - seconds, -uncounted_seconds / URGENT_PER_OLD)
-
-    def count_urgent_claims(self, tasks: int) -> None:
-        """Count urgent tasks from their claims until `count_time`."""
-        self._urgent_claims += tasks
-
-    def begin_read(self, key: str, choice: Choice) -> None:
-        """Record that a batch is being read. An old batch counts as one task meanwhile."""
-        read_keys = self._old_read_keys if choice.is_old else self._urgent_read_keys
-        read_keys.add(key)
-
-    def begin_claim(self, key: str) -> bool:
-        """Stop counting the read of a batch as a task. Return whether the batch is old."""
-        self._old_read_keys.discard(key)
-        return key not in self._urgent_read_keys
-
-    def count_old_reservation(self, tasks: int) -> None:
-        """Count old tasks while their claims are written. A negative count ends that."""
-        self._reserved_old_tasks += tasks
-
-    def end_read(self, key: str) -> None:
-        """Forget the read of a batch."""
-        self._old_read_keys.discard(key)
-        self._urgent_read_keys.discard(key)

@@ -19,11 +19,12 @@ from buquet.core.model import Task
 from buquet.worker.jobs import DEADLINE_RISK_MARGIN_SECONDS, Claim, deadline_of
 from buquet.worker.messages import Candidate
 from buquet.worker.scheduler.backlog.lanes import LaneKey
-from buquet.worker.scheduler.backlog.ready_queue import Choice, ReadyQueue
+from buquet.worker.scheduler.backlog.ready_queue import ReadyQueue
 from buquet.worker.scheduler.backlog.round_robin import RoundRobin
 from buquet.worker.scheduler.backlog.table import Table, TableRow
 from buquet.worker.scheduler.estimates import Estimates
 from buquet.worker.scheduler.finding.scans import Scans
+from buquet.worker.scheduler.in_flight import InFlight
 from buquet.worker.scheduler.limits.rules import Rules
 from buquet.worker.scheduler.load import Load
 
@@ -47,6 +48,7 @@ class Order:
     """The order of the ready queue, and the exceptions to it."""
 
     _load: Load
+    _in_flight: InFlight
     _table: Table
     _queue: ReadyQueue
     _round_robin: RoundRobin
@@ -84,7 +86,7 @@ class Order:
             candidate.limit,
             batch=candidate,
             ending_claims=ending_claims,
-            batches_being_read=self._load.batches_being_read.values(),
+            batches_being_read=self._in_flight.batches_being_read.values(),
         )
         return not verdict.reason
 
@@ -116,7 +118,7 @@ class Order:
     def _is_refill_worth_waiting_for(self, lane: LaneKey) -> bool:
         """Return whether listing more of a lane's entries will soon find tasks that can start."""
         verdict = self._rules.verdict(
-            lane.kind, lane.limit, batches_being_read=self._load.batches_being_read.values()
+            lane.kind, lane.limit, batches_being_read=self._in_flight.batches_being_read.values()
         )
         if lane.is_restricted and (verdict.reason or self._lets_other_kinds_go_first(lane)):
             return False
@@ -168,7 +170,7 @@ class Order:
     def is_reading_higher_priority(self, priority: int) -> bool:
         """Return whether a thread is reading a batch of a higher priority."""
         return any(
-            rival.entry.priority > priority for rival in self._load.batches_being_read.values()
+            rival.entry.priority > priority for rival in self._in_flight.batches_being_read.values()
         )
 
     def has_rival_with_small_batch(self, tenant: str, priority: int) -> bool:
@@ -177,7 +179,7 @@ class Order:
         It would get one task in each turn, while a large batch gets one for each thread.
         """
         batches = chain(
-            self._load.batches_being_read.values(),
+            self._in_flight.batches_being_read.values(),
             self._queue.heads(),
             self._round_robin.next_batches(),
         )
@@ -191,10 +193,6 @@ class Order:
 
     # --- events
 
-    def note_choice(self, choice: Choice) -> None:
-        """Record how far this worker has come in its own part of the backlog."""
-        self._queue.note_choice(choice)
-
     def make_lower_priorities_wait(self, key: str) -> None:
         """Hold lower priorities back for a moment, or until a batch is queued again."""
         waits = self._rows_being_written.items()
@@ -206,7 +204,7 @@ class Order:
         """Hold a priority back for the higher ones that are being read under its limit key."""
         # If the limit key only became known by reading the batch, `may_start` could not make the
         # batch wait for these rivals.
-        for rival in self._load.batches_being_read.values():
+        for rival in self._in_flight.batches_being_read.values():
             if rival.limit == limit and rival.entry.priority > priority:
                 self.make_lower_priorities_wait(rival.entry.key)
 

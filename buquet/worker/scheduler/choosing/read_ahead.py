@@ -19,10 +19,10 @@ from buquet.ledger.reader import Loaded
 from buquet.worker.jobs import Claim
 from buquet.worker.messages import REREAD_PAUSE_SECONDS, Candidate
 from buquet.worker.scheduler.backlog.ready_queue import ReadyQueue
+from buquet.worker.scheduler.choosing.groups import Groups
 from buquet.worker.scheduler.choosing.order import Order
-from buquet.worker.scheduler.choosing.reads import Reads
-from buquet.worker.scheduler.choosing.remote_groups import RemoteGroups
 from buquet.worker.scheduler.estimates import Estimates
+from buquet.worker.scheduler.in_flight import InFlight
 from buquet.worker.scheduler.limits.rules import Rules
 from buquet.worker.scheduler.load import Load
 from buquet.worker.scheduler.remote.claim_bounds import ClaimBounds
@@ -44,12 +44,12 @@ class ReadAhead:
     """Copies of the one-task batches that probably come next, by the keys of their entries."""
 
     _load: Load
+    _in_flight: InFlight
     _order: Order
     _queue: ReadyQueue
     _rules: Rules
     _estimates: Estimates
-    _reads: Reads
-    _groups: RemoteGroups
+    _groups: Groups
     _risky_reads: RiskyReads
     _bounds: ClaimBounds
     _copies: dict[str, _Copy] = field(factory=dict, init=False)
@@ -94,28 +94,21 @@ class ReadAhead:
     def has_replacement(self) -> bool:
         """Return whether the write of some results could claim the next batch."""
         first = self._order.first()
-        return bool(first and self._may_use_copies() and self._usable_copy(first))
+        return bool(first and self._may_use_copies() and self.usable_copy(first))
 
-    def begin_replacements(self, ending: Collection[Claim]) -> list[Candidate]:
-        """Begin with the next batches that have copies, for a write that ends other claims."""
+    def room_for_replacements(self, ending: Collection[Claim]) -> int:
+        """Return how many batches a write may claim from copies, if it ends other claims."""
         if self._bounds.is_exceeded or not self._may_use_copies():
-            return []
+            return 0
         room = int(self._bounds.room(deadline=0, task_count=1, ending=ending))
         # Batches that are being read may need any room that was free already.
-        count = max(min(room, len(ending)), room - len(self._load.batches_being_read))
-        batches: list[Candidate] = []
-        while len(batches) < count and (batch := self._order.first()) and self._usable_copy(batch):
-            if len(batches) >= self._groups.max_size(batch.kind):
-                break
-            self._reads.begin(batch, joins_group=bool(batches))
-            batches.append(batch)
-        return batches
+        return max(min(room, len(ending)), room - len(self._in_flight.batches_being_read))
 
     def take_copies(self, batches: Sequence[Candidate]) -> dict[str, Loaded]:
         """Return a group's copies by key, or none at all if any of its batches needs a read."""
         if not self._may_use_copies():
             return {}
-        copies = {each.entry.key: copy for each in batches if (copy := self._usable_copy(each))}
+        copies = {each.entry.key: copy for each in batches if (copy := self.usable_copy(each))}
         if len(copies) < len(batches):
             return {}
         self._uses_until_read -= len(copies)
@@ -124,7 +117,7 @@ class ReadAhead:
     def _may_use_copies(self) -> bool:
         """Return whether there are copies, and no slower batch is being read."""
         # Claims from copies would take the threads that a slower batch needs after its read.
-        being_read = self._load.batches_being_read.values()
+        being_read = self._in_flight.batches_being_read.values()
         return bool(self._copies) and all(map(self._is_worth_a_copy, being_read))
 
     def _is_worth_a_copy(self, batch: Candidate) -> bool:
@@ -143,7 +136,7 @@ class ReadAhead:
         is_current = copy and copy.candidate is batch and self._load.monotonic < copy.expires_at
         return copy if is_current else None
 
-    def _usable_copy(self, batch: Candidate) -> Loaded | None:
+    def usable_copy(self, batch: Candidate) -> Loaded | None:
         """Return the contents of a batch's copy, if its task may be claimed from that now."""
         copy = self._copy_of(batch)
         if not (copy and copy.loaded and self._is_worth_a_copy(batch)):

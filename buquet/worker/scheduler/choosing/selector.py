@@ -1,7 +1,7 @@
 """Chooses the tasks to claim in a batch that has been read.
 
 The order may have changed during the read, and the batch may have more tasks than there are threads
-or than its limits allow. Nothing here changes any state: `Reservations` counts the chosen tasks.
+or than its limits allow. Nothing here changes any state: `Scheduler.reserve` counts the tasks.
 """
 
 from __future__ import annotations
@@ -22,13 +22,14 @@ from buquet.worker.scheduler.choosing.old_task_quota import OldTaskQuota
 from buquet.worker.scheduler.choosing.order import Order
 from buquet.worker.scheduler.crashes import CrashWaits
 from buquet.worker.scheduler.estimates import Estimates
+from buquet.worker.scheduler.in_flight import InFlight
 from buquet.worker.scheduler.limits.rules import Rules
 from buquet.worker.scheduler.load import Load
 from buquet.worker.scheduler.remote.claim_bounds import ClaimBounds
 
 
 class ClaimRequest(NamedTuple):
-    """The arguments of `Reservations.reserve`, with the batch's tenant."""
+    """The arguments of `Scheduler.reserve`, with the batch's tenant."""
 
     key: str
     tasks: Sequence[Task]
@@ -53,6 +54,7 @@ class Selector:
     """Applies the order, the limits and the crash rules to the due tasks of one batch."""
 
     _load: Load
+    _in_flight: InFlight
     _order: Order
     _crash_waits: CrashWaits
     _quota: OldTaskQuota
@@ -87,15 +89,16 @@ class Selector:
     def _room_under_limits(self, request: ClaimRequest) -> int:
         """Return how many of the tasks their limits allow."""
         goes_before_reads = request.is_next and request.limit
+        being_read = self._in_flight.batches_being_read
         room = self._rules.verdict(
             request.tasks[0].kind,
             request.limit,
             ending_claims=request.ending_claims,
-            batches_being_read=() if goes_before_reads else self._load.batches_being_read.values(),
+            batches_being_read=() if goes_before_reads else being_read.values(),
             at=request.at,
         ).room
         if request.limit:  # never prefetched: that would waste a slot, or delay a start
-            room = min(room, max(self._load.free_threads, 0))
+            room = min(room, max(self._in_flight.free_threads, 0))
         count = len(request.tasks)
         if self._claim_bounds:
             deadline = min(map(deadline_of, request.tasks))
@@ -122,7 +125,7 @@ class Selector:
                 prefetchable_tasks.append(task)
         has_rival = self._is_remote and self._would_prefetch_delay_rival(tasks, tenant)
         batch_size = 1 if has_rival else len(tasks)
-        free_threads = self._load.free_threads
+        free_threads = self._in_flight.free_threads
         # Divide the free threads, or one tenant's long tasks could occupy them all.
         if free_threads > 1 and self._round_robin.heaps:
             free_threads = math.ceil(free_threads / self._round_robin.count_with(tenant))
@@ -131,7 +134,7 @@ class Selector:
         spare_threads = max(free_threads - len(chosen_tasks), 0)
         ordinary_tasks = [task for task in unprefetchable_tasks if not is_suspect(task)]
         chosen_tasks += ordinary_tasks[:spare_threads]
-        if chosen_tasks or self._load.has_tasks_to_start:
+        if chosen_tasks or self._in_flight.has_tasks_to_start:
             return chosen_tasks
         return [task for task in unprefetchable_tasks if is_suspect(task)][:1]
 

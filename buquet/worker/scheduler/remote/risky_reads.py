@@ -12,6 +12,7 @@ from attrs import define
 
 from buquet.worker.messages import REREAD_PAUSE_SECONDS, Candidate
 from buquet.worker.scheduler.claim_margin import ClaimMargin
+from buquet.worker.scheduler.in_flight import InFlight
 from buquet.worker.scheduler.load import Load
 from buquet.worker.scheduler.remote.congestion import Congestion
 from buquet.worker.scheduler.roster import Roster
@@ -19,17 +20,16 @@ from buquet.worker.scheduler.roster import Roster
 
 @define(eq=False)
 class RiskyReads:
-    """The reads under way, and how those from peers' shares have turned out."""
+    """How the reads from peers' shares have turned out."""
 
     _load: Load
+    _in_flight: InFlight
     _roster: Roster
     _congestion: Congestion
     _claim_margin: ClaimMargin
     _is_remote: bool
     _sweeps: bool
     """Whether a thread outside the pool expires tasks on time."""
-    _reads_in_flight: int = 0
-    """How many batches are being read, or are being claimed after a read."""
     _peer_read_credit: int = 0
     """By how many reads from peers' shares the congestion window may be exceeded. Each such read
     adds one if it wins and removes one if it loses. Otherwise a busy peer's tasks would expire
@@ -49,8 +49,8 @@ class RiskyReads:
             return True  # the expiry thread already uses all the room that there is
         if self._claim_margin.is_too_late_for(batch):
             # Without an expiry thread, as in a burst, only these reads mark tasks as expired.
-            return self._sweeps and self._reads_in_flight >= window
-        is_beyond_window = self._reads_in_flight >= window + self._peer_read_credit
+            return self._sweeps and self._in_flight.read_count >= window
+        is_beyond_window = self._in_flight.read_count >= window + self._peer_read_credit
         return is_beyond_window and self._roster.may_be_taken(batch)
 
     def would_waste_copy(self, batch: Candidate) -> bool:
@@ -60,13 +60,8 @@ class RiskyReads:
         # A peer that is working through its own share would soon make the copy outdated.
         return self._load.now < self._peers_are_active_until and self._roster.may_be_taken(batch)
 
-    def begin(self) -> None:
-        """Record that a batch is being read."""
-        self._reads_in_flight += 1
-
-    def end(self, batches: Sequence[Candidate], won_count: int) -> None:
+    def note_outcome(self, batches: Sequence[Candidate], won_count: int) -> None:
         """Record that a thread has read some batches, and has claimed tasks in `won_count`."""
-        self._reads_in_flight -= len(batches)
         peer_count = sum(map(self._roster.may_be_taken, batches)) if self._is_remote else 0
         if peer_count:
             credit = self._peer_read_credit + (peer_count if won_count else -peer_count)

@@ -8,8 +8,11 @@ from attrs import evolve
 
 from buquet.core.records import WorkerRecord
 from buquet.worker.jobs import Claim
+from buquet.worker.scheduler.backlog import round_robin
+from buquet.worker.scheduler.backlog.round_robin import RoundRobin
+from buquet.worker.scheduler.limits.rules import Rules
 from tests.simulation.faults.planting import altered, returns, skip
-from tests.support.planted_faults import ROUND_ROBIN, RULES, caught
+from tests.support.planted_faults import caught
 from tests.worker.scheduler.driver import MOMENT, NOW, Driver, task
 
 cached_task = cache(task)
@@ -18,9 +21,6 @@ cached_task = cache(task)
 class Tenants(Driver):
     """A worker whose tenants are named by one hex digit. Tasks without `fair` are the tenant -."""
 
-    seconds = 0
-    """The monotonic time. It advances only as attempts end."""
-
     def add(self, names, kind="plain", **options):
         """Queue a batch for each name."""
         for name in names:
@@ -28,29 +28,27 @@ class Tenants(Driver):
         self.scan()
 
     def read(self):
-        batch = self.scheduler.order.first()
-        self.scheduler.reads.begin(batch)
+        batch = self.scheduler.first_batch()
+        self.scheduler.begin_read(batch)
         return batch
 
     def reserve(self, batch, count=1):
         tasks = count * [cached_task(batch.kind, priority=batch.entry.priority)]
-        return self.scheduler.reservations.reserve(batch.entry.key, tasks, is_next=True)
+        return self.scheduler.reserve(batch.entry.key, tasks, is_next=True)
 
-    def start(self):
+    def start(self, **options):
         """Claim the next task, and return the claim."""
         batch = self.read()
         reserved = self.reserve(batch)
-        self.scheduler.reservations.settle(reserved, 1)
-        self.scheduler.finder.entry_dropped(batch.entry.key)
-        self.scheduler.reads.end([batch])
-        claim = Claim(reserved.tasks[0], 0, is_old=reserved.is_old, tenant=reserved.tenant)
-        claim.started_at = self.seconds
+        [claim] = self.write(reserved, 1, **options)
+        self.scheduler.entry_dropped(batch.entry.key)
+        self.scheduler.reads_ended([batch])
         return claim
 
-    def end(self, claim, seconds, beside=()):
+    def end(self, claim, seconds):
         self.seconds = (claim.started_at or 0) + seconds
-        self.scheduler.reservations.attempt_ended(claim, seconds, beside)
-        self.scheduler.reservations.claim_ended(claim)
+        self.scheduler.attempt_ended(claim, seconds)
+        self.scheduler.claims_ended([claim])
 
     def run(self, count, usual_seconds=1, **seconds):
         """Run tasks one after the other, given each tenant's duration. Return their tenants."""
@@ -140,7 +138,10 @@ def test_slow_task_is_charged_as_about_two_tasks_of_other_tenants(names, ages, t
     for claim, age in zip(others, ages, strict=True):
         claim.started_at = age and 20 - age
 
-    worker.end(worker.start(), 20, beside=others)
+    slow_claim = worker.start()
+    worker.scheduler._in_flight.claims.update(others)
+    worker.end(slow_claim, 20)
+    worker.scheduler._in_flight.claims.clear()
 
     assert worker.run(22).index("a") == pytest.approx(turns, rel=0.1)  # requests cost too
 
@@ -219,9 +220,7 @@ def test_under_a_rate_long_tasks_cost_more_only_if_threads_are_short(idle_thread
         worker.at(60 * minute)
         claim = worker.start()
         names += name_of(claim)
-        worker.scheduler.update(
-            NOW + 60 * minute, 0, may_claim=True, idle_threads=idle_threads, unstarted_tasks=0
-        )
+        worker.scheduler.update(NOW + 60 * minute, 0, may_claim=True, idle_threads=idle_threads)
         worker.end(claim, 20 if names[-1] == "a" else 0.1)
 
     assert names.count("a") == starts
@@ -355,20 +354,20 @@ class TestATenantIsPrefetchedUnlessItsLastTaskWasSlow:
 
     def test_by_reading_ahead(self, durations, prefetches):
         scheduler = worker_after(durations).scheduler
-        scheduler.update(NOW, 0, may_claim=True, idle_threads=1, unstarted_tasks=1)
+        scheduler.update(NOW, 0, may_claim=True, idle_threads=1)
+        scheduler._in_flight.waiting.append(Claim(cached_task("plain"), 0))
 
-        assert bool(scheduler.demand.next_batch()) == prefetches
+        assert bool(scheduler.next_batch()) == prefetches
 
     def test_in_a_group_commit(self, durations, prefetches):
         worker = worker_after(durations, is_remote=False)
 
-        assert bool(worker.scheduler.groups.begin(worker.read())) == prefetches
+        assert (len(worker.scheduler.begin_group(worker.read())) > 1) == prefetches
 
 
 def test_a_task_that_is_released_unstarted_does_not_count_as_fast():
     worker = worker_after([10])
-    claim = worker.start()
-    claim.started_at = None
+    claim = worker.start(starts=False)
     worker.end(claim, 0)
 
     assert len(worker.reserve(worker.read(), 20).tasks) == 2
@@ -386,33 +385,33 @@ def test_a_large_batch_is_not_prefetched_while_another_tenant_has_a_small_one(na
 PLANTED_FAULTS = [
     caught(
         "a lone claim is waived for any number of tenants",
-        f"{ROUND_ROBIN}.RoundRobin._waive_lone_claim",
+        RoundRobin._waive_lone_claim,
         lambda waive, round_robin, place: waive(
-            altered(round_robin, "_tenants_with_several_claims", 0), place
+            altered(round_robin, "_in_flight.tenants_with_several", 0), place
         ),
         test_only_one_tenant_gets_a_second_thread_before_another_has_one,
     ),
     caught(
         "thread time does not count",
-        f"{ROUND_ROBIN}.RoundRobin.charge_attempt",
+        RoundRobin.charge_attempt,
         skip,
         test_tenants_get_equal_time,
     ),
     caught(
         "a turn costs nothing",
-        f"{ROUND_ROBIN}.RoundRobin.charge_turn",
+        RoundRobin.charge_turn,
         skip,
         test_tasks_that_take_no_time_still_take_turns,
     ),
     caught(
         "debts have no bound",
-        f"{ROUND_ROBIN}.MAX_LAG_SECONDS",
+        (round_robin, "MAX_LAG_SECONDS"),
         math.inf,
         test_tenant_time_debt_is_capped_at_30_seconds,
     ),
     caught(
         "starts of a rate go by thread time",
-        f"{RULES}.rate_spacing",
+        Rules.rate_spacing,
         returns(0),
         test_tenants_get_equal_starts_under_exhausted_rate_limit,
     ),

@@ -18,7 +18,7 @@ def test_waiting_lane_is_refilled_when_an_evicted_entry_can_start(
         driver.submit("hourly", f",l={number}")
     driver.submit()
     driver.scan()
-    assert (driver.order(), driver.scheduler.bursts.status().must_go_on) == ([30], True)
+    assert (driver.order(), driver.scheduler.burst_status().must_go_on) == ([30], True)
     driver.index.pop()
 
     driver.at(2729)

@@ -5,10 +5,11 @@ import pytest
 from buquet.core.slots import LimitRecord
 from buquet.worker.messages import ScanKind
 from buquet.worker.scheduler.backlog import table
-from buquet.worker.scheduler.choosing.order import LOWER_PRIORITY_WAIT_SECONDS
+from buquet.worker.scheduler.choosing.order import LOWER_PRIORITY_WAIT_SECONDS, Order
 from buquet.worker.scheduler.remote import hints
+from buquet.worker.scheduler.scheduler import Scheduler
 from tests.simulation.faults.planting import skip, with_altered
-from tests.support.planted_faults import ORDER, READS, RESERVATIONS, caught
+from tests.support.planted_faults import caught
 from tests.worker.scheduler.driver import Driver, task
 
 
@@ -45,7 +46,7 @@ def test_a_lower_priority_waits_for_a_refill_although_a_pause_ends_meanwhile(mon
     driver.scan()
     assert driver.order() == [0, 1, 2]
 
-    driver.scheduler.finder.scan_begun(ScanKind.REFILL)
+    driver.scheduler.scan_begun(ScanKind.REFILL)
     driver.pause()
 
     assert driver.order() == []
@@ -72,18 +73,16 @@ def test_lower_priority_waits_for_refill_after_peer_claims_higher_ones(monkeypat
 def reading_the_higher_of_two_priorities(kind="plain", labels=""):
     """Return a driver, and the candidate that one of its threads has begun to read."""
     driver = Driver(("submit", kind, labels, 1), ("submit", kind), ("scan",))
-    higher = driver.scheduler.order.first()
-    driver.scheduler.reads.begin(higher)
+    higher = driver.scheduler.first_batch()
+    driver.scheduler.begin_read(higher)
     return driver, higher
 
 
 def test_a_lower_priority_waits_a_moment_for_a_claim_that_has_lost_a_race():
     driver, higher = reading_the_higher_of_two_priorities()
-    reserved = driver.scheduler.reservations.reserve(
-        higher.entry.key, [task("plain", priority=1)], is_next=True
-    )
+    reserved = driver.scheduler.reserve(higher.entry.key, [task("plain", priority=1)], is_next=True)
 
-    driver.scheduler.reservations.settle(reserved, 0)
+    driver.scheduler.claims_written(reserved, [])
 
     assert driver.order() == []
     driver.at(LOWER_PRIORITY_WAIT_SECONDS)
@@ -93,10 +92,10 @@ def test_a_lower_priority_waits_a_moment_for_a_claim_that_has_lost_a_race():
 def test_a_lower_priority_waits_for_a_batch_that_another_thread_is_writing():
     driver, higher = reading_the_higher_of_two_priorities()
 
-    driver.scheduler.reads.end([higher])  # without news of the batch, which its writer will bring
+    driver.scheduler.reads_ended([higher])  # without news of the batch, which its writer will bring
 
     assert driver.order() == []
-    driver.scheduler.reads.batch_seen(higher)
+    driver.scheduler.batch_seen(higher)
     assert driver.order() == [0, 1]
 
 
@@ -104,14 +103,14 @@ def test_a_lower_priority_leaves_the_slot_to_a_batch_that_is_being_read():
     driver, higher = reading_the_higher_of_two_priorities("locked", ",l=a")
     scheduler = driver.scheduler
     lower = (
-        scheduler.order.first()
+        scheduler.first_batch()
     )  # its entry does not name the limit, so only its read shows the rival
-    scheduler.reads.begin(lower)
+    scheduler.begin_read(lower)
     driver.ask("locked", "a", LimitRecord())
 
-    for_lower = scheduler.reservations.reserve(lower.entry.key, [task("locked")], "a", is_next=True)
+    for_lower = scheduler.reserve(lower.entry.key, [task("locked")], "a", is_next=True)
     urgent = task("locked", priority=1)
-    for_higher = scheduler.reservations.reserve(higher.entry.key, [urgent], "a", is_next=True)
+    for_higher = scheduler.reserve(higher.entry.key, [urgent], "a", is_next=True)
 
     assert not for_lower.tasks
     assert for_higher.tasks == [urgent]
@@ -120,19 +119,19 @@ def test_a_lower_priority_leaves_the_slot_to_a_batch_that_is_being_read():
 PLANTED_FAULTS = [
     caught(
         "a batch that has lost a race is passed",
-        f"{RESERVATIONS}.settle",
+        Scheduler.claims_written,
         with_altered("_order.make_lower_priorities_wait", skip),
         test_a_lower_priority_waits_a_moment_for_a_claim_that_has_lost_a_race,
     ),
     caught(
         "a batch that another thread is writing is passed",
-        f"{READS}.end",
+        Scheduler.reads_ended,
         with_altered("_order.make_lower_priorities_wait", skip),
         test_a_lower_priority_waits_for_a_batch_that_another_thread_is_writing,
     ),
     caught(
         "a batch that is being read is passed under its limit",
-        f"{ORDER}.Order.wait_for_rivals_being_read",
+        Order.wait_for_rivals_being_read,
         with_altered("make_lower_priorities_wait", skip),
         test_a_lower_priority_leaves_the_slot_to_a_batch_that_is_being_read,
     ),

@@ -20,7 +20,7 @@ def test_freed_slot_stays_in_batch_only_if_batch_is_next_in_order(kind, key, pri
         ("scan",),
     )
 
-    reserved = driver.scheduler.reservations.reserve(
+    reserved = driver.scheduler.reserve(
         driver.index[0], [task(kind)], key, is_next=False, ending_claims=driver.claims
     )
 
@@ -43,11 +43,7 @@ def test_how_many_tasks_two_free_threads_claim(seconds, fields, claims):
     driver.usage.note_duration("plain", seconds)
 
     assert (
-        len(
-            scheduler.reservations.reserve(
-                "", 20 * [evolve(task("plain"), **fields)], is_next=True
-            ).tasks
-        )
+        len(scheduler.reserve("", 20 * [evolve(task("plain"), **fields)], is_next=True).tasks)
         == claims
     )
 
@@ -55,13 +51,11 @@ def test_how_many_tasks_two_free_threads_claim(seconds, fields, claims):
 def test_tasks_with_a_shared_limit_are_not_prefetched():
     driver = Driver(threads=2)
     driver.usage.note_duration("locked", 0.01)
-    requests = driver.scheduler.limit_requests
     request = LimitRequest("a", Limit("locked", concurrency=2), "locked", tasks=2)
-    assert requests.begin(request)
-    requests.end(request, requests.decide_write(request, LimitRecord(), 0))
-    driver.scheduler.update(NOW, 0, may_claim=True, idle_threads=1, unstarted_tasks=0)
+    driver.request(request, LimitRecord())
+    driver.scheduler.update(NOW, 0, may_claim=True, idle_threads=1)
 
-    reserved = driver.scheduler.reservations.reserve("", 2 * [task("locked")], "a", is_next=True)
+    reserved = driver.scheduler.reserve("", 2 * [task("locked")], "a", is_next=True)
 
     assert len(reserved.tasks) == 1
 
@@ -70,17 +64,13 @@ def test_tasks_with_a_shared_limit_are_not_prefetched():
 def test_old_batch_leaves_a_thread_to_an_urgent_batch_under_another_limit(urgent_key, claims):
     driver = Driver(("submit", "locked", ",l=a"), ("scan",))
     scheduler = driver.scheduler
-    scheduler.reads.begin(scheduler.order.first())
-    requests = scheduler.limit_requests
+    scheduler.begin_read(scheduler.first_batch())
     request = LimitRequest("a", Limit("locked", concurrency=2), "locked", tasks=2)
-    assert requests.begin(request)
-    requests.end(request, requests.decide_write(request, LimitRecord(), 0))
+    driver.request(request, LimitRecord())
     driver.submit("locked", f",l={urgent_key}", ttl=5)
     driver.scan()
 
-    reserved = scheduler.reservations.reserve(
-        driver.index[0], 2 * [task("locked")], "a", is_next=True
-    )
+    reserved = scheduler.reserve(driver.index[0], 2 * [task("locked")], "a", is_next=True)
 
     assert len(reserved.tasks) == claims
 
@@ -88,10 +78,10 @@ def test_old_batch_leaves_a_thread_to_an_urgent_batch_under_another_limit(urgent
 def test_lost_claim_reopens_a_rate_limit_that_was_found_exhausted_meanwhile():
     driver = Driver(("ask", "hourly", "a", LimitRecord()))
     scheduler = driver.scheduler
-    reserved = scheduler.reservations.reserve("", [task("hourly")], "a", is_next=True)
+    reserved = scheduler.reserve("", [task("hourly")], "a", is_next=True)
     driver.ask("hourly", "a", LimitRecord(last_start=NOW))
     assert scheduler.verdict("hourly", "a").is_long_wait
 
-    scheduler.reservations.settle(reserved, 0)
+    scheduler.claims_written(reserved, [])
 
     assert scheduler.verdict("hourly", "a").room == 1

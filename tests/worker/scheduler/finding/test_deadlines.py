@@ -12,7 +12,7 @@ def test_only_the_earliest_deadlines_are_tracked_when_there_are_too_many(monkeyp
     driver = Driver()
     for ttl in (5, 1, 4, 2, 3):
         driver.submit(ttl=ttl)
-    tracker = deadlines.Deadlines(Roster("me", NOW), driver.scheduler.congestion, poll_max=5)
+    tracker = deadlines.Deadlines(Roster("me", NOW), driver.scheduler._congestion, poll_max=5)
 
     for entry in map(parse_entry, driver.index):
         tracker.add(ListedEntry(entry, MOMENT), entry.expires)

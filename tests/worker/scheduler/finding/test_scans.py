@@ -156,7 +156,7 @@ def _beyond_older_keys(seek, after, since, until):
 PLANTED_FAULTS = [
     caught(
         "a seek skips the keys of older formats",
-        "core.keys.next_list_after_key",
+        keys.next_list_after_key,
         _beyond_older_keys,
         test_seeking_misses_no_entry_of_either_format,
     ),
