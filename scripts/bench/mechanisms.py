@@ -293,7 +293,7 @@ MECHANISMS = (
     Mechanism(
         "the claim margin",
         workloads.overloaded_worker,
-        {Table.demote: skip},
+        {ReadyQueue.demote: skip},
         profile="aws-slow",
     ),
     Mechanism(

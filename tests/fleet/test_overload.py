@@ -12,7 +12,7 @@ from buquet.client.submit import insert
 from buquet.ledger import payloads
 from buquet.worker.scheduler import scheduler
 from buquet.worker.scheduler.backlog import table
-from buquet.worker.scheduler.backlog.table import Table
+from buquet.worker.scheduler.backlog.ready_queue import ReadyQueue
 from buquet.worker.scheduler.finding import deadlines
 from tests.fleet.fleet import new_fleet
 from tests.fleet.overload import App, Workload
@@ -169,7 +169,7 @@ def test_backlog_that_exceeds_the_table_keeps_throughput_in_bounded_memory(slow_
 PLANTED_FAULTS = [
     caught(
         "tasks that are about to expire go first",
-        Table.demote,
+        ReadyQueue.demote,
         skip,
         test_ttl_keeps_throughput,
     ),

@@ -66,6 +66,18 @@ but not in the ready queue. In an ordinary lane, they would take up the memory t
 tasks that can start."""
 
 
+class Stock(NamedTuple):
+    """The batches that a worker expects to run before it has to list a lane again."""
+
+    queued_keys: set[str]
+    low_mark: int
+
+    @property
+    def spare(self) -> int:
+        """How many more of the batches may leave the ready queue."""
+        return len(self.queued_keys) - self.low_mark
+
+
 @define
 class Lane:
     """The range of the index that a lane's candidates cover, and when the lane needs a refill."""
@@ -75,10 +87,12 @@ class Lane:
     """The index position of the lane's last due candidate, when the table was last arranged."""
     tasks: int = 0
     """About how many tasks the lane has, including those whose entries did not fit in memory."""
-    reads_until_refill: float = math.inf
+    stocks: dict[str, Stock] = field(factory=dict)
+    """For `ALL_TENANTS`, and for each tenant whose entries were truncated."""
+    is_low: bool = False
+    """Whether a stock has reached its low mark, so that the lane must be listed again now."""
     refill_needed_at: float = math.inf
-    """When the lane's entries must be listed again. That happens sooner if `reads_until_refill`
-    reaches 0."""
+    """When the lane must be listed again, even if it isn't low."""
     is_refilling: bool = False
     cuts: dict[str, EntrySortKey] = field(factory=dict)
     """Where each tenant's entries were truncated. With a single position, one tenant's backlog
@@ -88,7 +102,6 @@ class Lane:
     """The tenants whose entries were truncated when the last refill began."""
     rows_per_tenant: int = 0
     """How many rows a tenant was left with when the lane was last truncated."""
-    reads_by_tenant_until_refill: dict[str, int] = field(factory=dict)
 
     @property
     def cut(self) -> EntrySortKey | None:
@@ -122,13 +135,19 @@ class Lane:
         is_full = self.cuts and all(tenant in self.cuts for tenant in self._refilled_tenants)
         return max(self.cuts.values()) if is_full else None
 
-    def count_read(self, tenant: str) -> None:
-        """Count a batch as used. The lane is listed again when it, or a tenant in it, runs low."""
-        self.reads_until_refill -= 1
-        if tenant in self.reads_by_tenant_until_refill:
-            self.reads_by_tenant_until_refill[tenant] -= 1
-            if self.reads_by_tenant_until_refill[tenant] <= 0:
-                self.reads_until_refill = 0
+    def note_dequeued(self, candidate: Candidate, *, is_demoted: bool) -> None:
+        """Record that a batch has left the ready queue, or was demoted in it."""
+        if is_demoted and not self.cuts:  # a listing would find nothing, and add to an overload
+            return
+        for tenant in (ALL_TENANTS, candidate.tenant):
+            if stock := self.stocks.get(tenant):
+                stock.queued_keys.discard(candidate.entry.key)
+                self.is_low |= stock.spare <= 0
+
+    def forget_stocks(self) -> None:
+        """Record that the lane has just been listed, or needn't be."""
+        self.stocks = {}
+        self.is_low = False
 
     @property
     def is_partial(self) -> bool:
@@ -138,7 +157,7 @@ class Lane:
     @property
     def refill_at(self) -> float:
         """When to list the lane's oldest entries again."""
-        return 0 if self.reads_until_refill <= 0 else self.refill_needed_at
+        return 0 if self.is_low else self.refill_needed_at
 
     def with_hidden_tasks(self, candidates: list[Candidate]) -> list[Candidate]:
         """Return the candidates, with the tasks that aren't in memory added to one of them.

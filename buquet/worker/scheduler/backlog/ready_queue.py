@@ -23,7 +23,7 @@ from attrs import define, field
 
 from buquet.worker.jobs import DEADLINE_RISK_MARGIN_SECONDS
 from buquet.worker.messages import Candidate
-from buquet.worker.scheduler.backlog.lanes import LATE, NO_TENANT, LaneKey
+from buquet.worker.scheduler.backlog.lanes import LATE, NO_TENANT, Lane, LaneKey
 from buquet.worker.scheduler.backlog.round_robin import RoundRobin
 from buquet.worker.scheduler.backlog.tiers import (
     CONTENDED,
@@ -69,6 +69,7 @@ class ReadyQueue:
     _salt: int
     _may_jump: MayJump
     _round_robin: RoundRobin
+    lanes: defaultdict[LaneKey, Lane] = field(factory=lambda: defaultdict(Lane), init=False)
     _last_push_id: int = field(default=0, init=False)
     # A heap item with another push_id is outdated.
     _push_ids: dict[str, int] = field(factory=dict, init=False)
@@ -296,27 +297,24 @@ class ReadyQueue:
             heappush(self._heaps_at_risk.setdefault(lane, []), item._replace(rank=deadline))
             heappush(self._deadlines_at_risk, _Deadline(candidate.deadline, item, lane))
 
-    def demote(self, since: float, until: float, now: float) -> list[Candidate]:
+    def demote(self, since: float, until: float, now: float) -> None:
         """Put the candidates with deadlines in a range last within their priorities.
 
         They stay in their lanes, so priorities and limits apply as before. The latest deadline
-        goes first among them, because it has the best chance. Returns the demoted candidates.
+        goes first among them, because it has the best chance.
         """
-        candidates = []
         while self._deadlines_at_risk and self._deadlines_at_risk[0].at < until:
             deadline, item, lane = heappop(self._deadlines_at_risk)
             if deadline < since or self._is_outdated(item):
                 continue
             candidate = item.candidate
-            self.remove(candidate, lane)
+            self.remove(candidate, lane, is_demoted=True)
             self._last_push_id += 1
             push_id = self._push_ids[candidate.entry.key] = self._last_push_id
             item = item._replace(rank=DEMOTED + item.rank, age=-deadline, push_id=push_id)
             heappush(self._demoted_heaps.setdefault(lane, []), item)
             if deadline <= now:
                 heappush(self._heaps_by_age.setdefault(LATE, []), item)
-            candidates.append(candidate)
-        return candidates
 
     def _ownership_tier(self, candidate: Candidate, now: float) -> int:
         """Return a batch's tier: see `tiers.py`. Within a priority, it counts before age."""
@@ -332,10 +330,12 @@ class ReadyQueue:
             return OVERTAKEN
         return OWN if self._roster.owns(entry) else OTHERS
 
-    def remove(self, candidate: Candidate, lane: LaneKey) -> None:
+    def remove(self, candidate: Candidate, lane: LaneKey, *, is_demoted: bool = False) -> None:
         """Remove a candidate. Its heap items are discarded when they reach the top."""
         if self._push_ids.pop(candidate.entry.key, None) is None:
             return
+        if lane in self.lanes and self.lanes[lane].stocks:
+            self.lanes[lane].note_dequeued(candidate, is_demoted=is_demoted)
         if candidate.tenant:
             self._round_robin.discard_outdated(candidate.tenant, lane, self._is_outdated)
         for heaps, lane_key in (

@@ -6,7 +6,6 @@ threads would be idle during the listing, or would start less urgent tasks.
 
 from __future__ import annotations
 
-import math
 from collections import defaultdict
 from collections.abc import Collection, Mapping
 
@@ -14,7 +13,7 @@ from attrs import define
 
 from buquet.core.keys import EntrySortKey, position_after, position_before
 from buquet.worker.messages import Candidate
-from buquet.worker.scheduler.backlog.lanes import ALL_TENANTS, WAITING, Lane, LaneKey
+from buquet.worker.scheduler.backlog.lanes import ALL_TENANTS, WAITING, Lane, LaneKey, Stock
 from buquet.worker.scheduler.roster import Roster
 
 LISTING_COST_IN_READS = 16
@@ -33,47 +32,51 @@ class Refills:
     _roster: Roster
 
     def plan(self, lane_key: LaneKey, candidates: list[Candidate]) -> None:
-        """Set after how many reads a lane is listed again, given its due candidates in order."""
+        """Decide when a lane counts as low, given its due candidates in order."""
         lane = self._lanes[lane_key]
-        own_count = self._count_own(candidates)
         lane.first_position = candidates[0].entry.position if candidates else None
         lane.last_position = candidates[-1].entry.position if candidates else None
-        peers_own_many = len(candidates) - own_count > MAX_PEERS_BATCHES_WITHOUT_REFILL
-        if lane_key is not WAITING and (lane.is_partial or peers_own_many):
-            reads = _reads_until_refill(len(candidates), own_count)
-            lane.reads_until_refill = min(lane.reads_until_refill, reads)
-            if lane.rows_per_tenant >= LISTING_COST_IN_READS:
-                self._plan_by_tenant(lane, candidates)
-        else:
-            lane.reads_until_refill = math.inf
+        peers_count = len(candidates) - len(self._own(candidates))
+        is_needed = lane.is_partial or peers_count > MAX_PEERS_BATCHES_WITHOUT_REFILL
+        if lane_key is WAITING or not is_needed:
+            lane.forget_stocks()
+            return
+        self._take_stock(lane, ALL_TENANTS, candidates)
+        # If each tenant has only a few rows, their stocks would cause a listing for every task.
+        if lane.rows_per_tenant >= LISTING_COST_IN_READS:
+            self._plan_by_tenant(lane, candidates)
 
     def _plan_by_tenant(self, lane: Lane, candidates: list[Candidate]) -> None:
-        """Plan to list the lane again when any tenant has few of its batches left in memory.
-
-        Don't use this if each tenant has only a few rows, or every task would cause a listing.
-        """
+        """Plan to list the lane again when any tenant has few of its batches left in memory."""
         candidates_by_tenant: defaultdict[str, list[Candidate]] = defaultdict(list)
         for candidate in candidates:
             candidates_by_tenant[candidate.tenant].append(candidate)
-        reads_by_tenant = lane.reads_by_tenant_until_refill
         for tenant in lane.cuts.keys() - {ALL_TENANTS}:
-            batches = candidates_by_tenant[tenant]
-            reads = _reads_until_refill(len(batches), self._count_own(batches))
-            reads_by_tenant[tenant] = min(reads_by_tenant.get(tenant, reads), reads)
-            if not reads:
-                lane.reads_until_refill = 0
+            self._take_stock(lane, tenant, candidates_by_tenant[tenant])
 
-    def _count_own(self, candidates: list[Candidate]) -> int:
-        """Return how many of the candidates are in this worker's share."""
+    def _take_stock(self, lane: Lane, tenant: str, candidates: list[Candidate]) -> None:
+        """Plan a refill for when only a quarter of this worker's share of the candidates is left.
+
+        By then, peers have claimed much of the rest. A tiny share isn't worth a listing, so the
+        worker then goes on into their shares.
+        """
+        own = self._own(candidates)
+        batches = own if len(own) >= LISTING_COST_IN_READS else candidates
+        usable_count = min(max(len(own), LISTING_COST_IN_READS), len(batches))
+        keys = {each.entry.key for each in batches}
+        stock = Stock(keys, low_mark=len(keys) - usable_count + usable_count // 4)
+        # Keep the earlier mark. Otherwise each poll would lower it, until the lane was empty.
+        if earlier := lane.stocks.get(tenant):
+            earlier.queued_keys.intersection_update(each.entry.key for each in candidates)
+            stock = earlier if earlier.spare <= stock.spare else stock
+        lane.stocks[tenant] = stock
+        lane.is_low |= stock.spare <= 0
+
+    def _own(self, candidates: list[Candidate]) -> list[Candidate]:
+        """Return the candidates that are in this worker's share."""
         if not self._roster.peers:
-            return len(candidates)
-        return sum(self._roster.owns(candidate.entry) for candidate in candidates)
-
-    def hasten(self, lane_key: LaneKey, queued_count: int) -> None:
-        """Make sure that a truncated lane is listed again before its queued candidates run out."""
-        lane = self._lanes.get(lane_key)
-        if lane and lane.cuts and lane_key is not WAITING:
-            lane.reads_until_refill = min(lane.reads_until_refill, queued_count)
+            return candidates
+        return [each for each in candidates if self._roster.owns(each.entry)]
 
     def begin(self, now: float) -> tuple[list[LaneKey], EntrySortKey, EntrySortKey]:
         """Mark the lanes that need to be listed again as refilling. Return them, and the range.
@@ -101,12 +104,5 @@ class Refills:
         """Record that a scan has refilled some lanes or, if `is_whole`, listed all entries."""
         for lane_key, lane in self._lanes.items():
             if lane_key in refilled_lanes or (is_whole and not lane.is_partial):
-                lane.reads_until_refill = math.inf
-                lane.reads_by_tenant_until_refill = {}
+                lane.forget_stocks()
                 lane.is_refilling = False
-
-
-def _reads_until_refill(candidate_count: int, own_count: int) -> int:
-    # Refill before this worker's share runs out. By then, peers have claimed much of the rest.
-    reads = min(max(own_count, LISTING_COST_IN_READS), candidate_count)
-    return math.ceil(reads * 0.75)

@@ -81,7 +81,7 @@ class Table:
         late_after: float,
     ) -> None:
         self.rows: dict[str, TableRow] = {}
-        self.lanes: defaultdict[LaneKey, Lane] = defaultdict(Lane)
+        self.lanes = queue.lanes
         self.dropped_until: OrderedDict[str, float] = OrderedDict()
         self.limits_of_cut_entries: dict[str, str] = {}
         """The limit keys of entries evicted from memory, if it took a read to find them."""
@@ -187,17 +187,6 @@ class Table:
         row.is_being_read = True
         row.ready_at = math.inf
         self._queue.remove(row.candidate, row.lane)
-        if lane := self.lanes.get(row.lane):
-            lane.count_read(row.candidate.tenant)
-
-    def demote(self, since: float, until: float, now: float) -> None:
-        """Put the candidates with deadlines in a range last within their priorities."""
-        for candidate in self._queue.demote(since, until, now):
-            lane = self.lanes.get(self.rows[candidate.entry.key].lane)
-            # Most demoted batches are never read, so count them as read now. Otherwise, the lane
-            # would be refilled too late.
-            if lane and lane.cuts:
-                lane.count_read(candidate.tenant)
 
     def is_late(self, key: str) -> bool:
         """Return whether a candidate is kept only to expire its tasks."""
@@ -235,13 +224,8 @@ class Table:
     def reclassify(self, limit: str, now: float) -> None:
         """Move the candidates of a limit key to the lanes that match the key's new state."""
         for row in tuple(self._rows_by_limit.get(limit, {}).values()):
-            if row.is_being_read:
-                continue
-            new_row = self.offer(row.candidate, now)
-            has_moved = new_row and new_row.lane != row.lane
-            lane = self.lanes.get(row.lane)
-            if has_moved and lane and lane.cuts:
-                lane.reads_until_refill -= 1
+            if not row.is_being_read:
+                self.offer(row.candidate, now)
 
     @property
     def next_candidate_ready_at(self) -> float:
@@ -407,14 +391,9 @@ class Table:
             return
         rows = self.rows.items()
         unread_keys = [key for key, row in rows if row.candidate.is_unread and row.ready_at <= now]
-        taken_rows = [self.rows[key] for key in hinted_keys(hints, unread_keys)]
-        for row in taken_rows:
-            batch = row.candidate._replace(not_before=until, is_fully_claimed=True, is_unread=False)
-            self.offer(batch, now)
-        if taken_rows:
-            queued_counts = Counter(row.lane for key, row in rows if key in self._queue)
-            for row in taken_rows:
-                self.refills.hasten(row.lane, queued_counts[row.lane])
+        for key in hinted_keys(hints, unread_keys):
+            batch = self.rows[key].candidate._replace(not_before=until, is_unread=False)
+            self.offer(batch._replace(is_fully_claimed=True), now)
 
 
 def _round_by_row(rows: list[TableRow]) -> dict[TableRow, int]:

@@ -109,9 +109,8 @@ class Order:
             ):
                 return True
         for lane_key, lane in self._table.lanes.items():
-            is_low = lane.reads_until_refill <= 0 and lane.is_partial
-            is_higher = lane_key.priority > priority
-            if is_low and is_higher and self._is_refill_worth_waiting_for(lane_key):
+            is_awaited = lane.is_low and lane.is_partial and lane_key.priority > priority
+            if is_awaited and self._is_refill_worth_waiting_for(lane_key):
                 return True
         return False
 

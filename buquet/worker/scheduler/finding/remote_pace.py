@@ -7,6 +7,7 @@ as a fallback. Under steady traffic, workers take turns to poll.
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import NamedTuple
 
 from buquet.worker.messages import Candidate
 from buquet.worker.scheduler.finding.pace import (
@@ -35,6 +36,12 @@ FOLLOW_UP_POLL_FACTOR = 2
 many times `poll_max` old, since the producer's next tasks may come without a ring too. The time
 grows with the number of workers, since each wins only its share of those tasks. Without these
 polls, each such task would wait for the next fallback poll."""
+
+
+class _Reason(NamedTuple):
+    name: str
+    applies: bool
+    poll_at: float
 
 
 class RemotePace(Pace):
@@ -97,25 +104,31 @@ class RemotePace(Pace):
 
     def _idle_poll_times(self) -> PollTimes:
         """Return the times of a worker on a remote store that has a free thread, but no task."""
-        scans = self._scans
-        rings = self._rings
-        polled_at = scans.polled_at
-        if rings.needs_poll:
-            return PollTimes(polled_at + (self._poll_min or 0))
-        is_covered_by_ring = polled_at <= rings.covered_until
-        is_following_up = polled_at <= self._follows_up_until
-        can_rely_on_doorbell = rings.is_readable and not (is_covered_by_ring or is_following_up)
-        next_turn_at = self._next_poll(self._pause_since_claim(polled_at))
-        if can_rely_on_doorbell and not scans.has_long_backlog:
-            fallback_poll_at = self._roster.next_watch(polled_at, self._poll_max)
-            known_entry_poll_at = max(next_turn_at, scans.poll_needed_at)
-            poll_at = min(fallback_poll_at, known_entry_poll_at)
-        else:
-            poll_at = next_turn_at
-        if rings.is_notified:
-            pause = scans.keys_in_last_poll / MAX_LISTED_KEYS_PER_SECOND
+        polled_at = self._scans.polled_at
+        reason = next(each for each in self._reasons_to_poll(polled_at) if each.applies)
+        poll_at = reason.poll_at
+        if self._rings.needs_poll:  # until that poll, another reading would add nothing
+            return PollTimes(poll_at)
+        if self._rings.is_notified:
+            pause = self._scans.keys_in_last_poll / MAX_LISTED_KEYS_PER_SECOND
             poll_at = min(poll_at, polled_at + max(pause, self._poll_min or 0))
         return PollTimes(poll_at, self._next_doorbell_read())
+
+    def _reasons_to_poll(self, polled_at: float) -> list[_Reason]:
+        """Return an idle worker's reasons to poll. The first one that applies sets the time."""
+        rings = self._rings
+        turn_at = self._next_poll(self._pause_since_claim(polled_at))
+        watch_at = self._roster.next_watch(polled_at, self._poll_max)
+        known_entry_at = max(turn_at, self._scans.poll_needed_at)
+        return [
+            _Reason("the doorbell has rung", rings.needs_poll, polled_at + (self._poll_min or 0)),
+            _Reason("the doorbell is off or unreadable", not rings.is_readable, turn_at),
+            _Reason("a ring covers new entries", polled_at <= rings.covered_until, turn_at),
+            _Reason("a producer may not ring", polled_at <= self._follows_up_until, turn_at),
+            _Reason("a poll can't list the whole backlog", self._scans.has_long_backlog, turn_at),
+            _Reason("a known entry falls due", known_entry_at < watch_at, known_entry_at),
+            _Reason("a ring may have been lost", applies=True, poll_at=watch_at),
+        ]
 
     def _pause_since_claim(self, moment: float) -> float:
         """Return half the time between the last poll that led to a claim and `moment`.
