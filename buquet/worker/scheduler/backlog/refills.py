@@ -61,7 +61,7 @@ class Refills:
         worker then goes on into their shares.
         """
         own = self._own(candidates)
-        batches = own if len(own) >= LISTING_COST_IN_READS else candidates
+        batches = own if len(own) >= LISTING_COST_IN_READS / 2 else candidates
         usable_count = min(max(len(own), LISTING_COST_IN_READS), len(batches))
         keys = {each.entry.key for each in batches}
         stock = Stock(keys, low_mark=len(keys) - usable_count + usable_count // 4)

@@ -224,7 +224,10 @@ class Table:
     def reclassify(self, limit: str, now: float) -> None:
         """Move the candidates of a limit key to the lanes that match the key's new state."""
         for row in tuple(self._rows_by_limit.get(limit, {}).values()):
-            if not row.is_being_read:
+            new_row = self._classify(row.candidate, now)
+            # A row that left the ready queue only to come back would make its lane seem low.
+            stays = new_row and (new_row.lane, new_row.ready_at) == (row.lane, row.ready_at)
+            if not (stays or row.is_being_read):
                 self.offer(row.candidate, now)
 
     @property
