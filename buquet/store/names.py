@@ -40,13 +40,11 @@ def url_of(store: Store) -> str:
     url = getattr(store, "unique_url", None) or getattr(store, PLUGIN_URL_ATTRIBUTE, None)
     if isinstance(url, str):
         return redacted(url).rstrip("/")
-    if isinstance(store, MemoryStore):
-        return "memory:"
-    if isinstance(path := getattr(store, "path", None), str | PurePath):
+    if isinstance(path := getattr(store, "path", None), (str, PurePath)):
         return f"sqlite:///{path}"
     if isinstance(bucket := getattr(store, "bucket", None), str):
         return f"s3://{bucket}/{getattr(store, 'prefix', '')}".rstrip("/")
-    return f"{type(store).__name__}:{OMISSION}"
+    return "memory:" if isinstance(store, MemoryStore) else f"{type(store).__name__}:{OMISSION}"
 
 
 def full_url_of(store: Store) -> str:

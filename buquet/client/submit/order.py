@@ -173,13 +173,13 @@ class SubmitOrder:
         return is_waiting and known.position(task) in known.schedule_at_positions
 
 
-_order_by_memory_store: WeakKeyDictionary[MemoryStore, SubmitOrder] = WeakKeyDictionary()
+_order_by_memory_store: WeakKeyDictionary[Store, SubmitOrder] = WeakKeyDictionary()
 
 
 def order_of(store: Store) -> SubmitOrder:
     """Return the order of a store's submits. All connections to one file or prefix share it."""
     store = getattr(store, "store", store)  # as in a `FaultyStore`
-    if isinstance(store, MemoryStore):
+    if issubclass(type(store), MemoryStore):  # `isinstance` is slow for a protocol's subclass
         known = _order_by_memory_store.get(store)
         return known or _order_by_memory_store.setdefault(store, SubmitOrder())
     return _order_at(url_of(store))

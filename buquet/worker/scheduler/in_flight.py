@@ -5,7 +5,8 @@ would make the same choice, and use the same room. Work goes through these stage
 
     a batch:  `begin_read`  being read  `finish_read`  being claimed in  `end_read`
     a task:   `reserve`  reserved  `settle`  waiting  `start`  running  `end_attempt`
-              result unwritten  `forget`
+
+On PostgreSQL, a task also counts against `ClaimBounds` until `forget`, when its result is written.
 
 Only these methods change the table and its totals. The other parts just read them.
 """

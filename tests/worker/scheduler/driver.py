@@ -125,10 +125,12 @@ class Driver:
 
     def order(self):
         """Return the numbers of the entries, as they are handed out."""
-        found = []
-        while first := self.scheduler.first_batch():
-            found.append(first.entry.micros)
-            self.scheduler.begin_read(first)
-            self.scheduler.entry_dropped(first.entry.key)
-            self.scheduler.reads_ended([first])
-        return found
+        return [self.read_and_drop().entry.micros for _ in iter(self.scheduler.first_batch, None)]
+
+    def read_and_drop(self):
+        """Read the next batch, find it finished, and return it."""
+        first = self.scheduler.first_batch()
+        self.scheduler.begin_read(first)
+        self.scheduler.entry_dropped(first.entry.key)
+        self.scheduler.reads_ended([first])
+        return first

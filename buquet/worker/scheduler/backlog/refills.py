@@ -78,6 +78,11 @@ class Refills:
             return candidates
         return [each for each in candidates if self._roster.owns(each.entry)]
 
+    def shares_changed(self) -> None:
+        """Forget the stocks, since the worker will now prefer other batches than those."""
+        for lane in self._lanes.values():
+            lane.stocks.clear()
+
     def begin(self, now: float) -> tuple[list[LaneKey], EntrySortKey, EntrySortKey]:
         """Mark the lanes that need to be listed again as refilling. Return them, and the range.
 

@@ -63,7 +63,9 @@ class RemotePace(Pace):
         self.claiming_poll_at = now
         """The start time of the last poll that led to a claim."""
         self._claimed_type = ANY_TYPE
+        """The type of that claim. The worker takes turns with the peers that serve it."""
         self._follows_up_until = 0.0
+        """Until when the worker polls in turns, because it has won a task without a ring."""
 
     def _times_without_batch(
         self,

@@ -2,10 +2,11 @@
 
 import pytest
 
+from buquet.core.records import WorkerRecord
 from buquet.core.slots import LimitRecord
 from buquet.worker.messages import ScanKind
 from buquet.worker.scheduler.backlog import table
-from tests.worker.scheduler.driver import NOW, Driver
+from tests.worker.scheduler.driver import MOMENT, NOW, Driver
 
 
 def test_waiting_lane_is_refilled_when_an_evicted_entry_can_start(
@@ -40,3 +41,26 @@ def test_distant_deadline_goes_first_only_if_the_backlog_puts_it_at_risk(backlog
     driver.scan()
 
     assert driver.order() == order
+
+
+def test_a_lane_is_refilled_before_a_new_share_runs_out(monkeypatch):
+    monkeypatch.setattr(table, "MAX_CANDIDATES", 200)
+    driver = Driver()
+    scheduler = driver.scheduler
+    for _ in range(300):
+        driver.submit()
+    scheduler.roster_read(record("me"), [record("a")])
+    driver.scan()
+    scheduler.roster_read(record("me"), [record("z")])  # the two halves change hands
+
+    reads = 0
+    while ScanKind.REFILL not in scheduler.plan().scans:
+        driver.read_and_drop()
+        reads += 1
+
+    assert reads == 75
+
+
+def record(worker_id):
+    times = dict.fromkeys(["started_at", "heartbeat_at", "lease_expires_at"], MOMENT)
+    return WorkerRecord(id=worker_id, host="", pid=1, threads=2, task_types=("plain",), **times)
