@@ -186,7 +186,8 @@ class Part:
         """Store the tasks that are still in the outbox."""
         for task in self.outbox.forward(self.queue):
             self.server.counts["forwarded"] += 1
-            self._note_tasks([task])
+            with suppress(StoreError):  # a task that was stored earlier reads its large input
+                self._note_tasks([task])
 
     def _submit(self, act: Act, number: int) -> None:
         inputs = self._inputs(act, number)
