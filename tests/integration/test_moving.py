@@ -62,6 +62,7 @@ def test_a_site_moves_and_moves_back_under_traffic(seaweed, tmp_path):
             site.await_more("ticks", 1)
             site.manage(source, "buquet", "copy", source, target)
             site.await_more("runs", 10)
+        site.manage(source, "buquet", "sweep")  # the outbox's rows go only to their own store
         report = json.loads(site.manage(source, "buquet", "copy", source, target, "--json"))
         assert report["objects"] > 0
         assert not any(report[each] for each in ("behind", "newer", "conflicts", "errors"))
