@@ -135,9 +135,11 @@ class Lane:
         is_full = self.cuts and all(tenant in self.cuts for tenant in self._refilled_tenants)
         return max(self.cuts.values()) if is_full else None
 
-    def note_dequeued(self, candidate: Candidate, *, is_demoted: bool) -> None:
+    def note_dequeued(self, candidate: Candidate, *, is_read: bool) -> None:
         """Record that a batch has left the ready queue, or was demoted in it."""
-        if is_demoted and not self.cuts:  # a listing would find nothing, and add to an overload
+        # A lane that fits in memory is listed only to save reads. If expiries and peers' claims
+        # made it low too, a large fleet's listings would keep its store overloaded.
+        if not (is_read or self.cuts):
             return
         for tenant in (ALL_TENANTS, candidate.tenant):
             if stock := self.stocks.get(tenant):

@@ -308,7 +308,7 @@ class ReadyQueue:
             if deadline < since or self._is_outdated(item):
                 continue
             candidate = item.candidate
-            self.remove(candidate, lane, is_demoted=True)
+            self.remove(candidate, lane)
             self._last_push_id += 1
             push_id = self._push_ids[candidate.entry.key] = self._last_push_id
             item = item._replace(rank=DEMOTED + item.rank, age=-deadline, push_id=push_id)
@@ -330,12 +330,12 @@ class ReadyQueue:
             return OVERTAKEN
         return OWN if self._roster.owns(entry) else OTHERS
 
-    def remove(self, candidate: Candidate, lane: LaneKey, *, is_demoted: bool = False) -> None:
+    def remove(self, candidate: Candidate, lane: LaneKey, *, is_read: bool = False) -> None:
         """Remove a candidate. Its heap items are discarded when they reach the top."""
         if self._push_ids.pop(candidate.entry.key, None) is None:
             return
         if lane in self.lanes and self.lanes[lane].stocks:
-            self.lanes[lane].note_dequeued(candidate, is_demoted=is_demoted)
+            self.lanes[lane].note_dequeued(candidate, is_read=is_read)
         if candidate.tenant:
             self._round_robin.discard_outdated(candidate.tenant, lane, self._is_outdated)
         for heaps, lane_key in (

@@ -67,7 +67,6 @@ class Refills:
         stock = Stock(keys, low_mark=len(keys) - usable_count + usable_count // 4)
         # Keep the earlier mark. Otherwise each poll would lower it, until the lane was empty.
         if earlier := lane.stocks.get(tenant):
-            earlier.queued_keys.intersection_update(each.entry.key for each in candidates)
             stock = earlier if earlier.spare <= stock.spare else stock
         lane.stocks[tenant] = stock
         lane.is_low |= stock.spare <= 0

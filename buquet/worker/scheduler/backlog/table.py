@@ -186,7 +186,7 @@ class Table:
         row = self.rows[key]
         row.is_being_read = True
         row.ready_at = math.inf
-        self._queue.remove(row.candidate, row.lane)
+        self._queue.remove(row.candidate, row.lane, is_read=True)
 
     def is_late(self, key: str) -> bool:
         """Return whether a candidate is kept only to expire its tasks."""
