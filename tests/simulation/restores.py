@@ -170,7 +170,9 @@ class History:
         if busy is not target:
             _check_nothing_is_displaced(had, source, target)
         if report:
-            self._check_report(report, given, had, target, must_agree=busy is source)
+            # The copy hasn't made these startable: the target had them, or they came finished.
+            inert = before.keys() | (given.keys() - _unfinished(source).keys())
+            self._check_report(report, given, inert, target, must_agree=busy is source)
         return report is not None
 
     def _check_appended(self, given, before, source: World, target: World) -> None:
@@ -190,12 +192,12 @@ class History:
         if target is self.live:
             self._appended.update(task.input for task in appended)
 
-    def _check_report(self, report, given, had, target: World, *, must_agree: bool) -> None:
+    def _check_report(self, report, given, inert, target: World, *, must_agree: bool) -> None:
         self.counts["conflicts"] += bool(report.conflicts)
         if report.errors or (report.conflicts and must_agree and self._follows_recipe):
             raise Violation(f"conflict: a backup reports {report.errors + report.conflicts}")
         copied = {_identity(task) for batch in target.batches() for task in batch.tasks}
-        added = sorted(given.keys() & copied - had.keys())
+        added = sorted(given.keys() & copied - inert)
         for identity in given.keys() - copied:
             if target is self.live and given[identity].input in self._appended:
                 continue

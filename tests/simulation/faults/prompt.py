@@ -96,7 +96,7 @@ add("prompt", "a busy worker rings for nobody", Poller._ring_for_peers, skip)
 add(
     "prompt",
     "a doorbell that can't be read is relied on",
-    RemotePace._idle_poll_times,
+    RemotePace._reasons_to_poll,
     with_altered("_rings.is_readable", True),
 )
 add(

@@ -14,6 +14,6 @@ wrap = catalog.wrap
 )
 def _(first, round_robin, may_start, plain_item):
     def is_without_claims(batch):
-        return not any(round_robin._standings[batch.tenant].claims_by_kind.values())
+        return not round_robin._in_flight.by_tenant[batch.tenant]
 
     return first(round_robin, lambda each: is_without_claims(each) and may_start(each), plain_item)
