@@ -3,7 +3,7 @@
 #     docker build --file examples/container/Dockerfile --tag my-worker .
 #     docker run --env BUQUET_URL=s3://my-bucket/prefix my-worker
 
-FROM python:3.13-slim
+FROM python:3.15-slim
 
 COPY pyproject.toml README.md LICENSE /src/
 COPY buquet /src/buquet

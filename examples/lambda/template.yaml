@@ -43,7 +43,7 @@ Resources:
       FunctionName: !Ref AWS::StackName
       Code: build
       Handler: handler.handle
-      Runtime: python3.13
+      Runtime: python3.15
       MemorySize: 256
       # A burst claims for this long, less the handler's grace and cleanup. Keep that under three
       # minutes, which is how far ahead it plans schedules.

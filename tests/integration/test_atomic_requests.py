@@ -5,12 +5,11 @@ import socket
 import subprocess
 import sys
 from contextlib import ExitStack, suppress
-from http.client import HTTPException
 from itertools import product
 from pathlib import Path
-from urllib.request import urlopen
 
 import pytest
+import requests
 
 from buquet import Queue, connect
 from buquet.core import sequences
@@ -60,9 +59,9 @@ def test_committed_submits_survive_kills_and_failing_callbacks(store, request, s
     await_true(queue.workers, 120)
 
     for order, ending in enumerate(ENDINGS):
-        with suppress(OSError, HTTPException):
+        with suppress(requests.RequestException):
             address = f"http://127.0.0.1:{listener.getsockname()[1]}/{order}/{ending}"
-            urlopen(address, timeout=120).close()
+            requests.get(address, timeout=120)
     await_true(lambda: not postgres.run(postgres.url(), "SELECT id FROM buquet_outbox"), 120)
 
     tasks = queue.wait([task.id for task in queue.list(limit=None)], timeout=120)

@@ -8,13 +8,12 @@ import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
-from http.client import HTTPException
 from itertools import count
 from pathlib import Path
-from urllib.request import urlopen
 
 import psutil
 import pytest
+import requests
 
 from buquet import Queue
 from tests.support.marks import heavy
@@ -61,9 +60,9 @@ def test_each_committed_call_becomes_one_task(seaweed, stack, tmp_path, calls):
 
     def visit():
         while not is_over.is_set():
-            with suppress(OSError, HTTPException):
+            with suppress(requests.RequestException):
                 address = f"http://127.0.0.1:{listener.getsockname()[1]}/{next(numbers)}"
-                urlopen(address, timeout=60).close()
+                requests.get(address, timeout=60)
 
     def select(query):
         return sorted(map(int, postgres.run(postgres.url(), f"SELECT {query}").split()))

@@ -73,14 +73,30 @@ HOSTS = {
 
 IN_TIME, TOO_LATE = 3_600_000, 1  # times to live, in milliseconds
 
-PACKAGES = [each for each in sys.path if each.endswith("site-packages")]
-LIBRARIES = {"PYTHONPATH": os.pathsep.join([str(REPO), *PACKAGES])}  # uWSGI has its own Python
+LIBRARIES = {"PYTHONPATH": str(REPO)}
 
 
-def require_uwsgi():
-    version = "{}.{}".format(*sys.version_info)
-    if f"\n{version}." not in subprocess.getoutput("uwsgi_python3 --python-version"):
-        pytest.skip(f"There is no uWSGI for Python {version}. Debian: uwsgi-plugin-python3.")
+@pytest.fixture(scope="module")
+def uwsgi_python():
+    """The Python that uWSGI embeds. It's the system's, whose version may differ from ours."""
+    program = shutil.which("uwsgi_python3")
+    if not program:
+        pytest.skip("There is no uWSGI. Debian: uwsgi-plugin-python3.")
+    return Path(program).with_name("python3")
+
+
+@pytest.fixture(scope="module")
+def uwsgi_libraries(uwsgi_python, tmp_path_factory):
+    folder = tmp_path_factory.mktemp("uwsgi")
+    install = "-m uv pip install --quiet --constraint constraints.txt --requirement pyproject.toml"
+    extras = [f"--extra={each}" for each in ("django", "flask", "postgres")]
+    where = ["--python", uwsgi_python, "--target", folder]
+    subprocess.run([sys.executable, *install.split(), *extras, *where], cwd=REPO, check=True)
+    return {"PYTHONPATH": os.pathsep.join([str(REPO), str(folder)])}
+
+
+def libraries_for(name, request):
+    return request.getfixturevalue("uwsgi_libraries") if name.startswith("uwsgi") else LIBRARIES
 
 
 class Server:
@@ -227,8 +243,6 @@ def postgres():
 @pytest.mark.parametrize(("name", "store"), list(hosts_and_stores()))
 def test_each_acknowledged_task_finishes_once(name, store, request, tmp_path):
     host = HOSTS[name]
-    if host.command.startswith("uwsgi"):
-        require_uwsgi()
     folder = shutil.copytree(Path(__file__).with_name("shop"), tmp_path / "shop")
     (folder / "imports").mkdir()
     env, options = {"BUQUET_URL": f"sqlite:///{tmp_path}/queue.db"}, {}
@@ -237,7 +251,7 @@ def test_each_acknowledged_task_finishes_once(name, store, request, tmp_path):
         env, options = s3.env | {"BUQUET_URL": s3.url()}, {"endpoint_url": s3.endpoint}
     elif store == "postgres":
         env = {"BUQUET_URL": request.getfixturevalue(store).create_database()}
-    env |= LIBRARIES | {"HOME": str(tmp_path)}
+    env |= libraries_for(name, request) | {"HOME": str(tmp_path)}
 
     site = host.sites[store == "seaweed"]
     with closing(Server(host, site, folder, os.environ | env)) as server:
@@ -272,13 +286,12 @@ def test_each_acknowledged_task_finishes_once(name, store, request, tmp_path):
     ("name", "rows"),
     [("gunicorn-sync", 400), ("gunicorn-gevent", 40), ("uwsgi-master", 40)],
 )
-def test_a_view_submits_many_tasks_on_commit(name, rows, seaweed, tmp_path):
-    if name.startswith("uwsgi"):
-        require_uwsgi()
+def test_a_view_submits_many_tasks_on_commit(name, rows, seaweed, request, tmp_path):
+    libraries = libraries_for(name, request)
     folder = shutil.copytree(Path(__file__).with_name("shop"), tmp_path / "shop")
     (folder / "imports").mkdir()
     url = seaweed.url()
-    env = os.environ | seaweed.env | LIBRARIES | {"BUQUET_URL": url, "HOME": str(tmp_path)}
+    env = os.environ | seaweed.env | libraries | {"BUQUET_URL": url, "HOME": str(tmp_path)}
 
     with closing(Server(HOSTS[name], "django", folder, env)) as server:
         server.start()
@@ -426,13 +439,11 @@ os._exit(0)
 
 
 @pytest.mark.parametrize("flags", [[], ["--enable-threads"]])
-def test_a_worker_refuses_a_thread_that_uwsgi_would_not_run(flags, tmp_path):
-    require_uwsgi()
+def test_a_worker_refuses_a_thread_that_uwsgi_would_not_run(flags, uwsgi_libraries, tmp_path):
+    env = os.environ | uwsgi_libraries
     command = ["uwsgi_python3", "--socket", tmp_path / "socket", "--eval", EMBEDDED, *flags]
 
-    done = subprocess.run(
-        command, env=os.environ | LIBRARIES, capture_output=True, text=True, check=True, timeout=60
-    )
+    done = subprocess.run(command, env=env, capture_output=True, text=True, check=True, timeout=60)
 
     assert ("start uWSGI with --enable-threads" in done.stderr) == (not flags)
 
@@ -449,14 +460,14 @@ os._exit(0)
 """
 
 
-def test_isolated_handlers_run_under_uwsgi_with_the_flag_of_the_manual(tmp_path):
-    require_uwsgi()
+def test_isolated_handlers_run_under_uwsgi_with_the_flag_of_the_manual(
+    uwsgi_python, uwsgi_libraries, tmp_path
+):
     cases = (ROOT / "docs/edge-cases.md").read_text("utf-8").split("\n- ")
     [case] = [each for each in cases if each.startswith("Under uWSGI, `worker.start()`")]
     flags = re.findall(r"`(--[a-z-]+)`", case)
-    python = Path(shutil.which("uwsgi_python3")).with_name("python3")  # the one that it embeds
-    command = ["uwsgi_python3", "--socket", "socket", "--eval", ISOLATING, *flags, python]
-    env = os.environ | LIBRARIES | {"BUQUET_URL": "sqlite:///queue.db"}
+    command = ["uwsgi_python3", "--socket", "socket", "--eval", ISOLATING, *flags, uwsgi_python]
+    env = os.environ | uwsgi_libraries | {"BUQUET_URL": "sqlite:///queue.db"}
 
     done = subprocess.run(
         command, cwd=tmp_path, env=env, capture_output=True, text=True, check=False, timeout=60
