@@ -116,10 +116,11 @@ def test_the_workers_of_a_site_do_all_that_its_page_says(name: str, tmp_path: Pa
         assert queue.wait(triggered.id, timeout=60).status == "completed"
         assert done("tell_board").status == "completed"
 
-    mails = [path.read_text() for path in (site / "mail").rglob("*") if path.is_file()]
-    subjects = [re.findall("^Subject: (.*)$", mail, re.MULTILINE) for mail in mails]
+    # Django may append two mails of one second to the same file.
+    mails = "".join(path.read_text() for path in (site / "mail").rglob("*") if path.is_file())
+    subjects = re.findall("^Subject: (.*)$", mails, re.MULTILINE)
     assert len(subjects) == 4 + extra_mails  # a hook reports the late reminder
-    assert ["Soon: Chess"] in subjects
+    assert "Soon: Chess" in subjects
 
 
 @pytest.mark.long
