@@ -61,13 +61,14 @@ class Chores:
     def _check_dependencies_and_claim(self, loaded: Loaded) -> bool:
         """Check a batch's dependencies, and claim its unblocked tasks in the same write.
 
-        Return False without writing if its tasks may not start, another batch is ready to run, or
+        Return False without writing if its tasks may not start, another batch goes first, or
         this worker already has a claimed batch with its id.
         """
         context = self._context
         with context.dispatcher.scheduling() as scheduler:
             is_next = not (
-                scheduler.verdict(loaded.batch.task_type).reason or scheduler.first_batch()
+                scheduler.verdict(loaded.batch.task_type).reason
+                or scheduler.has_rival(loaded.batch.priority)
             )
         if not is_next or context.batches.get(loaded.batch.id):
             return False
