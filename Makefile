@@ -24,7 +24,7 @@ help: ## Show this help
 
 # buquet alone, so that the demo does not wait for the development tools.
 $(INSTALLED): pyproject.toml constraints.txt buquet/version.py
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "buquet needs Python 3.11 or newer, this is " + sys.version.split()[0] + ": try make PYTHON=python3.15")'
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 15) and "buquet needs Python 3.15 or newer, this is " + sys.version.split()[0] + ": try make PYTHON=python3.15")'
 	$(ENSURE_VENV)
 	$(INSTALL) --editable .
 	@touch $@
@@ -53,7 +53,7 @@ venv: $(READY) ## Create .venv with everything that development needs
 constraints: ## Update constraints.txt from pyproject.toml; UPGRADE=1 renews every pin
 	test -x $(BIN)/uv || { $(ENSURE_VENV) && $(INSTALL) uv; }
 	$(BIN)/uv pip compile --quiet pyproject.toml --all-extras --group dev $(if $(UPGRADE),--upgrade) \
-		--universal --python-version 3.11 --no-annotate \
+		--universal --python-version 3.15 --no-annotate \
 		--custom-compile-command 'make constraints' --output-file constraints.txt
 
 .PHONY: demo

@@ -4,8 +4,7 @@ A `Clock` gives the wall time, the monotonic time, and events to wait for. Tests
 fake. A `StoreClock` follows the clock of a store, using the dates of its responses.
 """
 
-from __future__ import annotations
-
+import _thread
 import logging
 import sys
 import threading
@@ -151,7 +150,7 @@ class StoreClock:
     the latest counts. After a jump of the wall clock, the time has to be learned again.
     """
 
-    def __init__(self, local: Clock, lock: threading.RLock | None = None) -> None:
+    def __init__(self, local: Clock, lock: _thread.RLock | None = None) -> None:
         self._local = local
         self._lock = lock or threading.RLock()
         self._bounds: tuple[float, float] | None = None

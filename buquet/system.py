@@ -1,9 +1,6 @@
 """What differs between Windows and POSIX systems, and between Python and a bundled program."""
 
-# ruff: noqa: PLC0415 -- each system lacks the modules of the other
 # ruff: noqa: S603 -- it starts this very program
-
-from __future__ import annotations
 
 import math
 import os
@@ -14,6 +11,10 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+lazy import msvcrt
+lazy import select
+lazy import termios
+lazy import tty
 
 from buquet.clock import SystemClock
 from buquet.errors import ConfigurationError
@@ -136,7 +137,6 @@ def require_isolation() -> None:
 def reading_keys() -> Iterator[Callable[[float], bytes | None]]:
     """Yield a function that waits some seconds for a key, and returns the key or None."""
     if sys.platform == "win32":
-        import msvcrt
 
         def read_key(seconds: float) -> bytes | None:
             clock = SystemClock()
@@ -147,10 +147,6 @@ def reading_keys() -> Iterator[Callable[[float], bytes | None]]:
 
         yield read_key
     else:
-        import select
-        import termios
-        import tty
-
         terminal = sys.stdin.fileno()
 
         def read_key(seconds: float) -> bytes | None:

@@ -1,7 +1,5 @@
 """What the soak and the benchmarks ask a PostgreSQL server about itself."""
 
-from __future__ import annotations
-
 import psutil
 
 from tests.support.helpers import wait_until

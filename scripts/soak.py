@@ -7,8 +7,6 @@ Tasks with the same order key must run one at a time, in the order of their subm
     python scripts/soak.py --store postgres --restricted-role --with-last-release
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import random

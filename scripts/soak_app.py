@@ -1,7 +1,5 @@
 """What the workers of the soak run: `buquet worker scripts.soak_app:worker`."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -1,7 +1,5 @@
 """Checks the order of the soak's ordered tasks, from the log that their handlers write."""
 
-from __future__ import annotations
-
 import json
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Fixtures for all tests: queues, stores and servers."""
 
-from __future__ import annotations
-
 import gc
 import logging
 import os

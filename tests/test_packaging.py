@@ -1,7 +1,5 @@
 """What is built can be installed elsewhere, and is all there. Needs the package index."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

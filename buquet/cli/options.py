@@ -1,13 +1,11 @@
 """The options that several commands share, and the parsers of their values."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from datetime import datetime, timedelta
 from enum import StrEnum
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 import typer
 from attrs import frozen
@@ -18,14 +16,11 @@ from buquet.errors import InvalidOptions
 from buquet.process.loading import EXAMPLE_WORKER_PATH
 from buquet.process.logs import LogFormat
 
-_Choice = TypeVar("_Choice", bound=StrEnum)
-_Value = TypeVar("_Value")
 
-
-def as_typer_parser(parse: Callable[[str], _Value]) -> Callable[[str], _Value]:
+def as_typer_parser[V](parse: Callable[[str], V]) -> Callable[[str], V]:
     """Wrap a parser to raise `BadParameter`, to which typer adds the option's name."""
 
-    def parse_text(text: str) -> _Value:
+    def parse_text(text: str) -> V:
         try:
             return parse(text)
         except InvalidOptions as error:
@@ -79,7 +74,7 @@ def integer_parser(low: int, high: int) -> Callable[[str | int], int]:
     return parse
 
 
-def _parse_choice(choices: type[_Choice], text: str) -> _Choice:
+def _parse_choice[C: StrEnum](choices: type[C], text: str) -> C:
     try:
         return choices(text.strip().lower())
     except ValueError as error:

@@ -1,7 +1,5 @@
 """The options that all commands share, and the queue that they open."""
 
-from __future__ import annotations
-
 import inspect
 import os
 import re
@@ -10,7 +8,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 from contextvars import ContextVar
 from functools import update_wrapper
 from pathlib import Path
-from typing import Annotated, Any, Concatenate, ParamSpec
+from typing import Annotated, Any, Concatenate
 
 import typer
 from attrs import define, fields, frozen, has
@@ -43,7 +41,6 @@ Json = Annotated[bool, flag("--json", "Print one JSON document to stdout, and no
 Quiet = Annotated[bool, flag("--quiet", "Write only errors and warnings to stderr.", "-q")]
 Debug = Annotated[bool, flag("--debug", "Show the traceback of an error, and log more.")]
 
-_P = ParamSpec("_P")
 
 Call = tuple[str, Any, SubmitOptions]
 """A task to submit: its type, input and options."""
@@ -225,7 +222,7 @@ def _raise_if_django_project(problem: str, alternative: str) -> None:
                 )
 
 
-def with_session(function: Callable[Concatenate[Session, _P], None]) -> Callable[..., None]:
+def with_session[**P](function: Callable[Concatenate[Session, P], None]) -> Callable[..., None]:
     """Turn a function into a command: add the common options, and pass them as a session.
 
     A parameter whose type is an attrs class is expanded into one option for each field.
@@ -276,7 +273,7 @@ def with_session(function: Callable[Concatenate[Session, _P], None]) -> Callable
 
 
 def _parameters(function: Callable[..., object]) -> list[inspect.Parameter]:
-    return list(inspect.signature(function, eval_str=True).parameters.values())
+    return list(inspect.signature(function).parameters.values())
 
 
 def _take_defaults_from_site(session: Session, site: Site, context: typer.Context) -> None:

@@ -5,8 +5,6 @@ replacement and a resubmitted copy share that id, so a note lists those later ta
 holds whatever else belongs to the id but fits in no task, such as a saved group.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from datetime import timedelta
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Lets the `submit` and `submit_many` of a task function wait for the caller's transaction."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """Finds the class and the place of a task's last error. Its message may be confidential."""
 
-from __future__ import annotations
-
 import re
 from pathlib import PureWindowsPath
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 In a Django project or a Flask app, plain `buquet` would not use the project's store and hooks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar

@@ -1,7 +1,5 @@
 """Tells code that was removed from code that this process merely hasn't imported."""
 
-from __future__ import annotations
-
 import inspect
 import sys
 from collections.abc import Mapping
@@ -33,7 +31,7 @@ def is_left_out(module: str) -> bool:
     name, *parts = module.split(".")
     try:
         spec = find_spec(name)
-    except (ImportError, ValueError):  # it can't be told
+    except ImportError, ValueError:  # it can't be told
         return True
     for part in parts:
         # `find_spec` would import the packages on the way.

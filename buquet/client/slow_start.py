@@ -1,7 +1,5 @@
 """Decides how many calls of a large commit are stored at the same time."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 

@@ -1,7 +1,5 @@
 """Capped exponential backoff, for every loop that retries."""
 
-from __future__ import annotations
-
 import math
 
 

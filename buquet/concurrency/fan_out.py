@@ -1,21 +1,16 @@
 """Processes many items in parallel. After an error, it starts no more."""
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Sized
 from concurrent.futures import Future, wait
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from buquet.concurrency.hosts import is_caller_in_atomic, is_in_atomic_block
 from buquet.concurrency.shield import shielded
 from buquet.concurrency.threads import call_for, start_thread, take_each
-
-T = TypeVar("T")
-R = TypeVar("R")
 
 DEFAULT_THREADS = 8
 """How many items are processed at a time by default."""
@@ -25,7 +20,7 @@ current_hook_block: ContextVar[Any] = ContextVar("buquet_hook_block", default=No
 `is_caller_in_atomic`: with the caller's whole context, all items would share one store deadline."""
 
 
-def act_on_each(
+def act_on_each[T, R](
     act: Callable[[T], R],
     items: Iterable[T],
     *,
@@ -94,7 +89,7 @@ def _add_thread(calls: deque[Callable[[], None]], free: threading.Semaphore, nam
         start_thread(work, name=name, daemon=None)  # the process waits for it as for the caller
 
 
-def _pop_result(in_flight: deque[tuple[object, Future[R]]]) -> R:
+def _pop_result[R](in_flight: deque[tuple[object, Future[R]]]) -> R:
     with shielded():
         in_flight[0][1].exception()  # it stays in flight if Ctrl-C interrupts the wait
         return in_flight.popleft()[1].result()

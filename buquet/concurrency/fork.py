@@ -1,7 +1,5 @@
 """Keeps parent and child from sharing connections and held locks when a process forks."""
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

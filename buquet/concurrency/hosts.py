@@ -1,7 +1,5 @@
 """What buquet knows of gevent, eventlet, uWSGI, Sentry and Django. It imports none of them."""
 
-from __future__ import annotations
-
 import inspect
 import sys
 import threading
@@ -10,6 +8,7 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from types import FrameType
 from typing import Any
+lazy import ssl
 
 
 def green_library() -> str | None:
@@ -75,8 +74,6 @@ def use_patched_ssl_in(httpsession: object) -> None:
     If a submit has imported it before their patch, as under gunicorn's `--preload`, it still has
     the replaced class, with which every new client recurses without end.
     """
-    import ssl  # noqa: PLC0415 -- it is slow to import, and only S3 needs it
-
     if ssl.SSLContext.__module__.startswith(("gevent.", "eventlet.")):
         vars(httpsession)["SSLContext"] = ssl.SSLContext
 

@@ -8,18 +8,17 @@ CPython may deliver an exception long after it was sent: if several threads are 
 time, the first to receive its own clears the flag for all. So if one is still pending when its
 thread enters the shield, it is revoked, and raised when the thread leaves the shield.
 
-CPython checks for exceptions after calls and at backward jumps. Since 3.14, that includes the call
-by which `with` takes a lock, before its body protects it. So an unshielded thread takes the lock
-used here inside a `try`.
+CPython checks for exceptions after calls and at backward jumps. That includes the call by which
+`with` takes a lock, before its body protects it. So an unshielded thread takes the lock used here
+inside a `try`.
 """
-
-from __future__ import annotations
 
 import _thread
 import ctypes
 import os
 import sys
 import threading
+from collections.abc import Callable
 from functools import cache
 from types import FrameType
 
@@ -93,7 +92,6 @@ class Shield:
             self._lock.acquire()
             self._depth = 0
             self._deferred = None
-            # Revoking one that was never sent would hang CPython 3.11 under a profiler or debugger.
             if self._in_flight is not None:
                 self._revoke()
         finally:
@@ -131,23 +129,22 @@ _instance_of = cache(lambda kind: kind())
 if hasattr(os, "register_at_fork"):  # the watchdog may hold the lock of the thread that forks
     os.register_at_fork(after_in_child=lambda: setattr(shielded(), "_lock", threading.Lock()))
 
-if sys.version_info < (3, 14):
-    InterruptibleLock = threading.RLock
-else:
 
-    class InterruptibleLock(_thread.RLock):
-        """A reentrant lock for `with`.
+class InterruptibleLock(_thread.RLock):  # type: ignore[misc]  # only its stub is final
+    """A reentrant lock for `with`.
 
-        Python 3.14 handles signals when an `__enter__` written in C returns, before the block is
-        guarded. It does not when one written in Python returns. `__exit__` must stay in C.
-        """
+    CPython handles signals when an `__enter__` written in C returns, before the block is
+    guarded. It does not when one written in Python returns. `__exit__` must stay in C.
+    """
 
-        def __enter__(self) -> bool:
-            """Take the lock, or leave it as it was."""
-            before = self._recursion_count()
-            try:
-                return self.acquire()
-            except BaseException:
-                if self._recursion_count() > before:
-                    self.release()
-                raise
+    _recursion_count: Callable[[], int]
+
+    def __enter__(self) -> bool:  # type: ignore[override]  # `with` passes no argument
+        """Take the lock, or leave it as it was."""
+        before = self._recursion_count()
+        try:
+            return self.acquire()
+        except BaseException:
+            if self._recursion_count() > before:
+                self.release()
+            raise

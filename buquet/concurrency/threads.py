@@ -3,8 +3,6 @@
 A `ThreadPoolExecutor` would refuse all work once the main thread has ended.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import threading
@@ -14,12 +12,10 @@ from concurrent.futures import Future
 from contextlib import AbstractContextManager, suppress
 from contextvars import Context, ContextVar, copy_context
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakKeyDictionary
 
 from buquet.concurrency.shield import InterruptibleLock
-
-T = TypeVar("T")
 
 is_worker_thread = ContextVar("buquet_worker_thread", default=False)
 """Whether this thread belongs to a worker."""
@@ -60,14 +56,14 @@ def start_thread(target: Callable[[], None], *, name: str, daemon: bool | None) 
         target()
 
 
-def call_in_thread(function: Callable[..., T], *arguments: Any, name: str) -> Future[T]:
+def call_in_thread[T](function: Callable[..., T], *arguments: Any, name: str) -> Future[T]:
     """Call a function in a daemon thread, which the caller may abandon."""
     future: Future[T] = Future()
     start_thread(partial(call_for, future, function, *arguments), name=name, daemon=True)
     return future
 
 
-def call_for(future: Future[T], function: Callable[..., T], *arguments: Any) -> None:
+def call_for[T](future: Future[T], function: Callable[..., T], *arguments: Any) -> None:
     """Call a function and give its outcome to a future, unless that is cancelled."""
     if future.set_running_or_notify_cancel():
         try:
@@ -89,7 +85,7 @@ def taking_turns(owner: object) -> AbstractContextManager[object]:
     return _turns.setdefault(owner, {}).setdefault((os.getpid(), type(lock)), lock)
 
 
-def take_each(items: deque[T]) -> Iterator[T]:
+def take_each[T](items: deque[T]) -> Iterator[T]:
     """Remove and yield items until none is left. Several threads may do so at once."""
     with suppress(IndexError):
         while True:

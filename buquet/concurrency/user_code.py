@@ -1,7 +1,5 @@
 """Keeps the attempts and hooks that share a thread apart, and gets their output written."""
 
-from __future__ import annotations
-
 import select
 import sys
 from contextlib import suppress

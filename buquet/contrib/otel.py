@@ -8,8 +8,6 @@ Spans follow the semantic conventions for messaging. The trace travels with the 
 headers: as W3C Trace Context, unless `OTEL_PROPAGATORS` says otherwise.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from weakref import WeakSet
@@ -84,7 +82,7 @@ def _trace_attempt(context: TaskContext) -> Iterator[None]:
     ) as span:
         try:
             yield
-        except (CancelledError, RescheduleError):  # no failure
+        except CancelledError, RescheduleError:  # no failure
             raise
         except BaseException as error:
             if is_worker_stopping(error):

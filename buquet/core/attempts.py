@@ -1,7 +1,5 @@
 """The last attempts that workers report, and the rule by which a type counts as failing."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from datetime import UTC, datetime, timedelta

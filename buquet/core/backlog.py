@@ -1,7 +1,5 @@
 """Counts unfinished tasks by type: exactly from batches, or roughly from the keys of entries."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from datetime import datetime, timedelta
 

@@ -1,7 +1,5 @@
 """The state of a schedule whose runs Celery's scheduler sends, instead of buquet's planner."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from datetime import datetime
 from typing import Any

@@ -1,7 +1,5 @@
 """How calls are stored: the task types that name a queue, and the input that people see."""
 
-from __future__ import annotations
-
 from typing import Any
 
 DJANGO_PREFIX = "django:"

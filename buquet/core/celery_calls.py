@@ -4,8 +4,6 @@ A call's input has `args`, `kwargs` and Celery's `request`. Anyone can submit an
 call's type and headers, so nothing here relies on that form.
 """
 
-from __future__ import annotations
-
 import ast
 import json
 from collections.abc import Mapping, Sequence

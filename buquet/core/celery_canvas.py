@@ -4,8 +4,6 @@ A call holds the *signatures* of all the steps that follow it. Only when it fini
 step sent, and becomes a task.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 

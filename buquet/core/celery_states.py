@@ -4,8 +4,6 @@ A *state* is a dict in Celery's format, with its time in epoch seconds as `at`. 
 output, the data of its progress, or part of a note.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from buquet.core import celery_calls

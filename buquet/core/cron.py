@@ -1,7 +1,5 @@
 """Parses and validates cron expressions and time zones."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from datetime import UTC, datetime, tzinfo
@@ -72,7 +70,7 @@ def to_standard_cron(line: Any, timezone: Any) -> tuple[Any, Any]:
         line = found[2]
     given = line.split()
     if len(given) == len(_FIELDS):
-        plain = list(map(_normalize_field, _FIELDS, given))
+        plain = list(map(_normalize_field, _FIELDS, given, strict=True))
         if plain != given:
             line = " ".join(plain)
     return line, timezone

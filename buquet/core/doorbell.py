@@ -3,8 +3,6 @@
 Times are the store's, in epoch seconds. See docs/internals/protocol.md.
 """
 
-from __future__ import annotations
-
 import json
 from typing import NamedTuple
 
@@ -88,7 +86,7 @@ def decode(body: bytes, now: float) -> Ring:
     try:
         found = codec.loads(body)
         ring = Ring(float(found["at"]), float(found["cover"]))
-    except (ValueError, KeyError, TypeError, OverflowError):
+    except ValueError, KeyError, TypeError, OverflowError:
         return Ring()
     is_valid = 0 <= ring.at <= now + MAX_RING_LAG_SECONDS and 0 <= ring.cover <= MAX_COVER_SECONDS
     return ring if is_valid else Ring()

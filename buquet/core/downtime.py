@@ -1,7 +1,5 @@
 """Decides which of a schedule's stored runs were missed, because its workers were down."""
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta
 from itertools import takewhile
 

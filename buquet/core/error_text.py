@@ -1,7 +1,5 @@
 """Splits a task's `last_error`, such as `KeyError: 'user' (mail.py:91)`, into its parts."""
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """What the write that ends a task leaves out, if the task has `forget_input`."""
 
-from __future__ import annotations
-
 from collections.abc import Container
 
 from buquet.core import keys

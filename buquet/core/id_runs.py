@@ -1,7 +1,5 @@
 """Packs lists of task ids into short strings: `{id}+99` is a task and the next 99 of its batch."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from functools import lru_cache

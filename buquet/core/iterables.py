@@ -1,7 +1,5 @@
 """Lets every option that takes several values take any iterable."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The options that a producer without the function's code leaves to the worker."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from datetime import datetime
 from typing import Any

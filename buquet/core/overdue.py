@@ -4,8 +4,6 @@ Any worker or sweep expires the few late batches of an ordinary day. An overdue 
 hour, so they leave it to one process: see `sweeper.catch_up`.
 """
 
-from __future__ import annotations
-
 import math
 
 from buquet.core.keys import Entry

@@ -1,7 +1,5 @@
 """Tracks which app declares each schedule, and which schedules it has stopped declaring."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Keeps a heartbeat small if its worker has a type for each task in each queue, as Celery's has."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping
 

@@ -4,8 +4,6 @@ A worker that starts without a schedule proves little: it may be an old one that
 deploy. So it only marks the schedule. Planners then stop the schedule once the live workers agree.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from datetime import datetime, timedelta
 from typing import Any

@@ -1,13 +1,11 @@
 """`RetryPolicy`: the wait between two attempts."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Mapping
 from datetime import timedelta
 from typing import Any, cast
 
-from attrs import Attribute, field, frozen
+from attrs import field, frozen
 
 from buquet.errors import ConfigurationError, in_seconds
 from buquet.pickles import public
@@ -23,7 +21,7 @@ since Python may share equal literals."""
 def _number_validator(is_allowed: Callable[[float], bool], allowed: str) -> Any:
     """Return an attrs validator that accepts the numbers for which `is_allowed` is true."""
 
-    def check(_: object, attribute: Attribute[float], value: Any) -> None:
+    def check(_: object, attribute: Any, value: Any) -> None:
         is_number = isinstance(value, int | float) and not isinstance(value, bool)
         if not is_number or not is_allowed(value):
             raise ConfigurationError(

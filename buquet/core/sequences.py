@@ -4,8 +4,6 @@ Its batches are numbered from 0, and their ids follow from the key and the numbe
 batch accepts tasks. See docs/internals/protocol.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from datetime import datetime
 from itertools import groupby

@@ -1,7 +1,5 @@
 """The stored state of a shared limit: its slot holders, and its reserved start times."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from datetime import datetime
 from itertools import takewhile

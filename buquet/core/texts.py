@@ -1,7 +1,5 @@
 """Formats times, durations and numbers for people, and escapes control characters."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta

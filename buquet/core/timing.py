@@ -1,7 +1,5 @@
 """How long a task has waited and run, and why it did not start by its deadline."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from datetime import datetime, timedelta
 

@@ -1,7 +1,5 @@
 """How far a page searches, and the link that makes it search further."""
 
-from __future__ import annotations
-
 from buquet.dashboard.markup import Markup, markup, tag
 from buquet.dashboard.page import first_value
 from buquet.dashboard.widgets import View

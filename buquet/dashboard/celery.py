@@ -1,7 +1,5 @@
 """The pages and sections for a Celery app's calls, groups and chords."""
 
-from __future__ import annotations
-
 import shlex
 from http import HTTPStatus
 

@@ -1,7 +1,5 @@
 """The pages that change tasks: a single task at once, or several after a confirmation."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
 from itertools import chain, islice

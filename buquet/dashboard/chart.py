@@ -1,7 +1,5 @@
 """A chart of how many tasks have ended, minute by minute, drawn as SVG."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from buquet.core import texts

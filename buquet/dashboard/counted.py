@@ -1,7 +1,5 @@
 """The tasks that a confirmation page has counted, which its form carries along."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping
 
 from attrs import frozen

@@ -1,7 +1,5 @@
 """An HTML builder that escapes all text by default."""
 
-from __future__ import annotations
-
 import html
 from collections.abc import Callable, Iterable
 

@@ -1,7 +1,5 @@
 """Routes a request to a page or a redirect, independent of any web server."""
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """The page that lists a queue's schedules, and its form."""
 
-from __future__ import annotations
-
 from datetime import datetime
 
 from buquet.core.model import Task

@@ -1,7 +1,5 @@
 """HTML widgets that several pages share."""
 
-from __future__ import annotations
-
 import heapq
 import re
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence

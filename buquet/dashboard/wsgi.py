@@ -1,7 +1,5 @@
 """The dashboard as a WSGI app: access control, and the HTML document around each page."""
 
-from __future__ import annotations
-
 import hmac
 import re
 from base64 import b64encode
@@ -9,8 +7,8 @@ from collections.abc import Callable, Iterable, Mapping
 from hashlib import sha256
 from http import HTTPStatus
 from importlib.resources import files
-from typing import TYPE_CHECKING
 from urllib.parse import parse_qs, quote, unquote, urlencode, urlsplit
+lazy from wsgiref.types import StartResponse, WSGIEnvironment
 
 from attrs import evolve
 
@@ -19,9 +17,6 @@ from buquet.dashboard.markup import Markup, tag
 from buquet.dashboard.page import Page, Parameters, Redirect, Request, Viewer, root_url
 from buquet.dashboard.pages import Pages, error_page
 from buquet.errors import ConfigurationError
-
-if TYPE_CHECKING:
-    from wsgiref.types import StartResponse, WSGIEnvironment
 
 _STATIC_FOLDER = files("buquet.dashboard")
 

@@ -1,10 +1,10 @@
 """Delays importing the metrics until a `Queue` is created: prometheus_client is slow to import."""
 
-from __future__ import annotations
-
 import os
 import sys
 from types import ModuleType
+
+lazy from buquet.events import metrics
 
 MULTIPROCESS_DIR_ENV_VAR = "PROMETHEUS_MULTIPROC_DIR"
 """The environment variable that turns on prometheus_client's multiprocess mode."""
@@ -19,6 +19,4 @@ def load() -> ModuleType | None:
     has_reader = "prometheus_client" in sys.modules or MULTIPROCESS_DIR_ENV_VAR in os.environ
     if is_cli_process and not has_reader:
         return None
-    from buquet.events import metrics  # noqa: PLC0415
-
     return metrics

@@ -3,15 +3,13 @@
 Each change counts once, in the process whose write took effect.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import Counter as Count
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from datetime import datetime, timedelta
 from functools import cache
-from typing import Literal, TypeVar, get_args
+from typing import Literal, get_args
 
 from prometheus_client import Counter, Gauge, Histogram, Metric
 from prometheus_client.metrics import MetricWrapperBase
@@ -24,7 +22,6 @@ from buquet.core.model import Batch, Revision, Task
 from buquet.core.records import WorkerRecord
 from buquet.core.timing import run_time
 
-_Metric = TypeVar("_Metric", bound=MetricWrapperBase)
 _Activity = Literal["start", "heartbeat", "poll", "sweep"]
 _SweepResult = Literal["done", "skipped"]
 
@@ -180,7 +177,7 @@ def _count_revision(task: Task, revision: Revision) -> None:
 
 
 @cache
-def _series_for_type(metric: _Metric, task_type: str) -> _Metric:
+def _series_for_type[M: MetricWrapperBase](metric: M, task_type: str) -> M:
     return metric.labels(task_type)
 
 

@@ -1,12 +1,10 @@
 """Registers hooks and middleware, for all tasks of a worker or for the tasks of a registry."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 from collections.abc import Callable, Mapping
 from contextlib import contextmanager
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from attrs import define, field
 
@@ -14,8 +12,6 @@ from buquet.errors import ConfigurationError
 from buquet.values.function import signature_of
 
 Hook = Callable[..., object]
-
-Function = TypeVar("Function", bound=Callable[..., Any])
 
 
 class HandlerWithHooks(Protocol):
@@ -56,7 +52,7 @@ class HookDecorators:
 
     _task_hooks: TaskHooks
 
-    def on_startup(self, hook: Function) -> Function:
+    def on_startup[F: Callable[..., Any]](self, hook: F) -> F:
         """Register a hook that runs before the worker starts. An exception in it ends the run.
 
         If `--queue-name` or `--types` excludes all of a registry's own and included functions, the
@@ -68,7 +64,7 @@ class HookDecorators:
         """
         return register(hook, self._task_hooks.startup)
 
-    def on_shutdown(self, hook: Function) -> Function:
+    def on_shutdown[F: Callable[..., Any]](self, hook: F) -> F:
         """Register a hook that runs after the worker has stopped.
 
         An isolated handler's child process gets three seconds for this hook, or one second if the
@@ -76,7 +72,7 @@ class HookDecorators:
         """
         return register(hook, self._task_hooks.shutdown)
 
-    def middleware(self, surround: Function) -> Function:
+    def middleware[F: Callable[..., Any]](self, surround: F) -> F:
         """Register middleware that wraps each attempt, in the handler's thread.
 
         Your function receives the `TaskContext`. It must either return a context manager or yield
@@ -87,18 +83,18 @@ class HookDecorators:
         """
         return register_middleware(surround, self._task_hooks.middleware)
 
-    def on_start(self, hook: Function) -> Function:
+    def on_start[F: Callable[..., Any]](self, hook: F) -> F:
         """Register a hook that receives each task that this worker starts.
 
         The handler does not wait for the hook.
         """
         return register(hook, self._task_hooks.start, "task")
 
-    def on_success(self, hook: Function) -> Function:
+    def on_success[F: Callable[..., Any]](self, hook: F) -> F:
         """Register a hook that receives each task that this worker has completed."""
         return register(hook, self._task_hooks.success, "task")
 
-    def on_error(self, hook: Function) -> Function:
+    def on_error[F: Callable[..., Any]](self, hook: F) -> F:
         """Register a hook that receives the task and the exception of each failed attempt.
 
         If the attempt finishes the task, this hook runs before the final status's hook, such as
@@ -107,19 +103,19 @@ class HookDecorators:
         """
         return register(hook, self._task_hooks.error, "task", "exception")
 
-    def on_retry(self, hook: Function) -> Function:
+    def on_retry[F: Callable[..., Any]](self, hook: F) -> F:
         """Register a hook that receives each task that fails in this worker and will be retried."""
         return register(hook, self._task_hooks.retry, "task")
 
-    def on_failed(self, hook: Function) -> Function:
+    def on_failed[F: Callable[..., Any]](self, hook: F) -> F:
         """Register a hook that receives each task that this process marks as `failed`."""
         return register(hook, self._task_hooks.failed, "task")
 
-    def on_expired(self, hook: Function) -> Function:
+    def on_expired[F: Callable[..., Any]](self, hook: F) -> F:
         """Register a hook that receives each task that this process marks as `expired`."""
         return register(hook, self._task_hooks.expired, "task")
 
-    def on_cancelled(self, hook: Function) -> Function:
+    def on_cancelled[F: Callable[..., Any]](self, hook: F) -> F:
         """Register a hook that receives each task that this process marks as `cancelled`."""
         return register(hook, self._task_hooks.cancelled, "task")
 
@@ -132,7 +128,7 @@ def hooks_of(owner: HookDecorators) -> TaskHooks:
     return owner._task_hooks  # noqa: SLF001
 
 
-def register(hook: Function, hooks: list[Hook], *names: str) -> Function:
+def register[F: Callable[..., Any]](hook: F, hooks: list[Hook], *names: str) -> F:
     """Add a hook to a list. Raise `ConfigurationError` unless it accepts these parameters."""
     require_plain_function(hook)
     try:
@@ -147,7 +143,7 @@ def register(hook: Function, hooks: list[Hook], *names: str) -> Function:
     return hook
 
 
-def register_middleware(surround: Function, middleware: list[Any]) -> Function:
+def register_middleware[F: Callable[..., Any]](surround: F, middleware: list[Any]) -> F:
     """Add middleware to a list. A generator function is wrapped as a context manager."""
     manager = contextmanager(surround) if inspect.isgeneratorfunction(surround) else surround
     require_plain_function(manager)

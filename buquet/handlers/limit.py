@@ -1,7 +1,5 @@
 """Declarations of concurrency limits and rates."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

@@ -5,8 +5,6 @@ and `shop.jobs` when imported. A producer submits under the name that the module
 since unique keys, schedules and pauses refer to that type. A worker accepts the other names too.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import sys

@@ -1,7 +1,5 @@
 """The option `order_per`: which order key a call gets."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

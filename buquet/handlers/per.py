@@ -3,8 +3,6 @@
 `Limit(per=…)`, `fair` and `order_per` use it.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping
 from datetime import date

@@ -3,8 +3,6 @@
 A tenant is named by a digest, so that the keys in a store show no customer's name or address.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Callable

@@ -4,8 +4,6 @@ Once all tasks before a batch have finished, that stays true, because earlier ba
 ordered tasks can't be replayed. So the reads here needn't see the same moment.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable
 from functools import cache

@@ -5,8 +5,6 @@ workers watch that. With any other store, writers overwrite (ring) one small obj
 a hint: if it is lost, workers find the tasks later.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Selects entries by their due time with SQL. A listing would take a request for each shard."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 from buquet.clock import EPOCH

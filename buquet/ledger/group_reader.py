@@ -1,7 +1,5 @@
 """`GroupReader`: reads the batches of a group together, on a store that has `BulkReads`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from itertools import chain, islice

@@ -1,7 +1,5 @@
 """Reads and writes the records of shared limits."""
 
-from __future__ import annotations
-
 import logging
 from datetime import datetime
 from functools import partial

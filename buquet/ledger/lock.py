@@ -3,8 +3,6 @@
 They save work and requests. Nothing breaks if two processes hold a lock at once.
 """
 
-from __future__ import annotations
-
 import json
 from datetime import datetime, timedelta
 
@@ -113,5 +111,5 @@ def _parse(body: bytes, now: datetime) -> tuple[datetime, int, str]:
         fields = codec.loads(body)
         until = max(datetime.fromisoformat(fields["until"]), now)
         return until, int(fields.get("priority", 0)), str(fields.get("note", ""))
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return now, 0, ""  # nobody holds a lock that can't be read

@@ -1,12 +1,9 @@
 """Notifies the observers of commits, and tracks commits whose outcome is unclear."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import datetime
-from typing import TypeVar
 
 from buquet.concurrency.fork import Forkable, watch_forks
 from buquet.core.commit import Commit
@@ -14,8 +11,6 @@ from buquet.core.model import Batch
 from buquet.errors import DamagedObject
 
 logger = logging.getLogger(__name__)
-
-_T = TypeVar("_T")
 
 
 Observer = Callable[[Commit], None]
@@ -70,7 +65,7 @@ class UnclearCommits(Forkable):
         return found
 
 
-def notify(observers: Sequence[Callable[[_T], None]], event: _T) -> None:
+def notify[T](observers: Sequence[Callable[[T], None]], event: T) -> None:
     """Call all observers. Their errors are only logged, since the write has taken effect.
 
     Raises:

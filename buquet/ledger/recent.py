@@ -5,8 +5,6 @@ reads its dependency's batch, which has a mark for each of the other dependents.
 Celery's calls reads its batch dozens of times per second.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Reads and writes the stored schedules of a queue."""
 
-from __future__ import annotations
-
 import logging
 from datetime import datetime, timedelta
 from functools import partial

@@ -1,9 +1,6 @@
 """Reads and writes the small records that many processes change, such as `control.json`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import TypeVar
 
 from buquet.concurrency.shield import shielded
 from buquet.core import codec
@@ -14,15 +11,13 @@ from buquet.errors import DamagedObject
 from buquet.ledger.compare_and_set import Lost, PacedTries, put_if_unchanged
 from buquet.store import Store
 
-_T = TypeVar("_T")
 
-
-def read_record(
+def read_record[T](
     store: Store,
     key: str,
-    decode: Callable[[bytes, str], _T],
+    decode: Callable[[bytes, str], T],
     on_damage: Callable[[DamagedObject], object],
-) -> tuple[_T | None, str | None]:
+) -> tuple[T | None, str | None]:
     """Read a record and its etag. Both are None if there is no such object.
 
     A damaged record is None too, but has an etag, so that the next write replaces it.

@@ -1,7 +1,5 @@
 """`Watermark`: lets a scan of the index skip old entries that it has no use for."""
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta
 
 from attrs import define, field

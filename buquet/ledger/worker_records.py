@@ -1,7 +1,5 @@
 """Reads and writes workers' heartbeat records, and looks up their leases."""
 
-from __future__ import annotations
-
 import getpass
 import logging
 import os
@@ -229,7 +227,7 @@ def default_author() -> str:
     """Return `user@host`, the default author of changes."""
     try:
         user = getpass.getuser()
-    except (KeyError, OSError):  # a container may have no such user
+    except KeyError, OSError:  # a container may have no such user
         user = f"uid{os.getuid()}" if hasattr(os, "getuid") else "somebody"
     return f"{user}@{host_name()}"
 

@@ -1,7 +1,5 @@
 """Describes the outbox rows that need attention, for the log and for `doctor`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial

@@ -5,8 +5,6 @@ own queue. The store's address is in the row's `name`, as in `send_welcome [s3:/
 the table needs no column for it. Rows of 0.13 and earlier have no address, and suit any store.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from urllib.parse import quote
 

@@ -1,23 +1,19 @@
 """The interface through which the outbox uses a framework's database."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, nullcontext
 from datetime import datetime, timedelta
-from typing import Any, TypeAlias, TypeVar
+from typing import Any
 
 from buquet.concurrency.threads import call_in_thread
 from buquet.outbox.rows import Row
 
-T = TypeVar("T")
-
 TABLE_NAME = "buquet_outbox"
 ROW_OVERDUE_AFTER = timedelta(minutes=1)
 
-Condition: TypeAlias = Any
+type Condition = Any
 """A framework's own SQL condition. You can combine conditions with `&`, `|` and `~`."""
 
 
@@ -101,7 +97,7 @@ class Table(ABC):
         """Return what `doctor` should say about a table that is bypassed."""
         return []
 
-    def call_in_thread(self, query: Callable[[], T]) -> Future[T]:
+    def call_in_thread[T](self, query: Callable[[], T]) -> Future[T]:
         """Run a query in a new thread."""
         return call_in_thread(query, name="outbox")
 

@@ -1,7 +1,5 @@
 """Notices that each tenant's schema has its own outbox table, although a relay reads only one."""
 
-from __future__ import annotations
-
 from buquet.outbox.table import ROW_OVERDUE_AFTER, TABLE_NAME, Table
 
 _READABLE_TABLES_QUERY = f"""

@@ -3,18 +3,14 @@
 Their own timeouts don't cover everything: DNS, credentials, or a server that has stopped answering.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import Future, wait
 from contextvars import copy_context
-from typing import Any, TypeVar
+from typing import Any
 
 from buquet.clock import SystemClock
 from buquet.concurrency.threads import call_in_thread
 from buquet.outbox.table import Table
-
-T = TypeVar("T")
 
 QUERY_TIMEOUT_SECONDS = 5.0
 """How long to wait for an outbox query, before skipping its database and going on with others."""
@@ -24,12 +20,12 @@ _timed_out_query_by_database: dict[str, Future[Any]] = {}
 """The last query that timed out in each database. It may still be running."""
 
 
-def start(function: Callable[[], T]) -> Future[T]:
+def start[T](function: Callable[[], T]) -> Future[T]:
     """Call a function in a daemon thread, with the caller's context."""
     return call_in_thread(copy_context().run, function, name="submit")
 
 
-def start_query(
+def start_query[T](
     table: Table, query: Callable[[], T], seconds: float | None = None
 ) -> Callable[[], T]:
     """Start a query, and return a function that waits for its result.

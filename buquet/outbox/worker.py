@@ -1,7 +1,5 @@
 """The base class of the workers of Django projects and Flask apps."""
 
-from __future__ import annotations
-
 import math
 from functools import partial
 

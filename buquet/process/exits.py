@@ -6,8 +6,6 @@ each exit has a deadline. The thread that enforces it does nothing else, takes n
 hold, and writes nothing before it must.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import sysconfig

@@ -5,8 +5,6 @@ replaces another continues with its files. So nothing that was counted is lost, 
 files does not grow.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Callable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """Keeps the routine messages of libraries out of a command's output."""
 
-from __future__ import annotations
-
 import logging
 
 _ROUTINE_LOGGERS = ("credentials", "configprovider", "httpchecksum", "tokens")

@@ -3,8 +3,6 @@
 Everything that a handler logs, through any library, names its task.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import reprlib

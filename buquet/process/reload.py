@@ -1,7 +1,5 @@
 """Notices when the source of an imported module changes, for development."""
 
-from __future__ import annotations
-
 import logging
 import sys
 import traceback

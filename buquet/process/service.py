@@ -1,7 +1,5 @@
 """The description of a worker and its options, which a supervisor passes to its processes."""
 
-from __future__ import annotations
-
 import logging
 from datetime import timedelta
 from pathlib import Path

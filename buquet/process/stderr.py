@@ -5,8 +5,6 @@ written within two seconds is dropped, and later ones are dropped at once until 
 Nothing raises either: an exit code must not depend on whether stderr can be written.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import threading
@@ -35,7 +33,7 @@ def write(text: str) -> bool:
         return _write_to_stream(text)
     try:
         descriptor = sys.stderr.fileno()
-    except (AttributeError, OSError, ValueError):  # something else has taken its place
+    except AttributeError, OSError, ValueError:  # something else has taken its place
         return _write_to_stream(text)
     data = text.encode(sys.stderr.encoding or "utf-8", "backslashreplace")
     with _lock:
@@ -47,7 +45,7 @@ def write(text: str) -> bool:
 def _write_to_stream(text: str) -> bool:
     try:
         print(text, end="", file=sys.stderr, flush=True)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
     return True
 

@@ -1,7 +1,5 @@
 """Writes to stdout, which may be full, closed, or reserved for JSON."""
 
-from __future__ import annotations
-
 import io
 import os
 import sys

@@ -10,8 +10,6 @@ So signals and the supervisor's requests are counted separately, and one signal 
 succession counts once.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import os

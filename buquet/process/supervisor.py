@@ -12,8 +12,6 @@ idle threads. Its successor then starts in a twin slot, since each slot has its 
 and metrics.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import os

@@ -1,7 +1,5 @@
 """Creates temporary folders, which a container with a read-only file system may not allow."""
 
-from __future__ import annotations
-
 from tempfile import TemporaryDirectory
 
 from buquet.errors import BuquetError

@@ -1,7 +1,5 @@
 """One worker process: loads the worker, runs it, and exits on time."""
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Callable

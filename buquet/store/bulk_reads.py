@@ -1,7 +1,5 @@
 """The interface of a remote store that can read many objects with one request."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from datetime import datetime
 from typing import Protocol

@@ -1,7 +1,5 @@
 """Checks that a store has the features that buquet needs to be safe."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable
 from concurrent.futures import wait

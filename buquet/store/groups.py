@@ -1,7 +1,5 @@
 """Commits changes in groups, on a remote store that has transactions."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 

@@ -1,14 +1,8 @@
 """Marks the requests on which a worker's lease depends, so that a store can put them first."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextvars import ContextVar, copy_context
 from functools import wraps
-from typing import ParamSpec, TypeVar
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 _is_heartbeat = ContextVar("buquet_is_heartbeat", default=False)
 
@@ -22,7 +16,7 @@ def is_heartbeat() -> bool:
     return _is_heartbeat.get()
 
 
-def as_heartbeat(function: Callable[P, T]) -> Callable[P, T]:
+def as_heartbeat[**P, T](function: Callable[P, T]) -> Callable[P, T]:
     """Wrap a function so that `is_heartbeat` is true for its requests."""
 
     @wraps(function)

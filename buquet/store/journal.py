@@ -10,8 +10,6 @@ milliseconds, and makes the newest record sort first. The body has the keys, one
 second form saves a list the read of a record, which on a quiet queue has a single entry.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import re

@@ -1,7 +1,5 @@
 """Opens the store that a URL names."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable, Mapping
@@ -20,6 +18,8 @@ from buquet.store.memory import MemoryStore
 from buquet.store.names import redacted, url_of
 from buquet.store.plugins import is_plugin_url, known_schemes, open_plugin_store
 from buquet.store.tracebacks import hiding_locals
+lazy from buquet.store.s3.store import S3Store
+lazy from buquet.store.sqlite.store import SqliteStore
 
 # boto3, which loads on first use, needs this module. Python refuses it once the main thread ends.
 with suppress(RuntimeError):
@@ -122,8 +122,6 @@ def open_store(
     _check_options(s3_options)
     location = _location_from_arguments(url, bucket, prefix or "", path)
     if location.scheme == "s3":
-        from buquet.store.s3.store import S3Store  # noqa: PLC0415 -- not needed for SQLite
-
         _check_prefix(location.prefix)
         s3_options.setdefault("endpoint_url", os.environ.get("BUQUET_ENDPOINT_URL") or None)
         s3_options |= common_options
@@ -138,8 +136,6 @@ def open_store(
         )
     if location.scheme == "memory":
         return MemoryStore(clock)
-
-    from buquet.store.sqlite.store import SqliteStore  # noqa: PLC0415 -- not needed for S3
 
     _check_path(location.name)
     return SqliteStore(location.name, clock=clock, give_up_after=seconds)

@@ -1,7 +1,6 @@
 """A store in memory, for tests. It is as strict as S3."""
 
-from __future__ import annotations
-
+import builtins
 import itertools
 import threading
 from bisect import bisect_left, bisect_right, insort
@@ -67,7 +66,7 @@ class MemoryStore(Store):
             self.delete([key])
             return True
 
-    def list(self, prefix: str, *, after: str = "", limit: int = PAGE) -> list[Listed]:
+    def list(self, prefix: str, *, after: str = "", limit: int = PAGE) -> builtins.list[Listed]:
         """Return the keys that start with `prefix` and sort after `after`, in order."""
         with self._lock:
             begin = max(bisect_left(self._keys, prefix), bisect_right(self._keys, after))

@@ -1,7 +1,5 @@
 """Names a store, for messages and to tell it from others, without showing a credential."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from pathlib import Path, PurePath

@@ -1,18 +1,14 @@
 """Opens the stores that other packages offer for a URL scheme, by entry points."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping
 from functools import cache
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
+lazy from importlib.metadata import EntryPoint, EntryPoints, entry_points
 
 from buquet.errors import ConfigurationError
 from buquet.store.base import REQUIRED_MEMBERS, Store, StoreProxy, with_defaults
 from buquet.store.names import PLUGIN_URL_ATTRIBUTE, redacted, without_secrets_of
-
-if TYPE_CHECKING:
-    from importlib.metadata import EntryPoints
 
 GROUP = "buquet.stores"
 
@@ -29,8 +25,6 @@ _SCHEME = re.compile(r"[\w+.-]+(?=:)")
 
 @cache
 def _entry_points() -> EntryPoints:
-    from importlib.metadata import entry_points  # noqa: PLC0415 -- it slows down a start
-
     return entry_points(group=GROUP)
 
 
@@ -94,8 +88,6 @@ def _load_opener(scheme: str) -> Callable[..., Store]:
 
 
 def _load_postgres_opener() -> Callable[..., Store]:
-    from importlib.metadata import EntryPoint  # noqa: PLC0415 -- it slows down a start
-
     point = EntryPoint("postgres", "buquet.contrib.postgres:PostgresStore", GROUP)
     try:
         return cast(Callable[..., Store], point.load())

@@ -1,7 +1,5 @@
 """What requests cost on AWS."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 DOLLARS_PER_MILLION = {"get": 0.4, "put": 5.0, "list": 5.0}

@@ -1,18 +1,12 @@
 """Keeps a URL's password out of the local variables that error trackers, such as Sentry, send."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from functools import wraps
 from traceback import clear_frames
-from typing import ParamSpec, TypeVar
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
-def hiding_locals(function: Callable[P, T]) -> Callable[P, T]:
+def hiding_locals[**P, T](function: Callable[P, T]) -> Callable[P, T]:
     """Wrap a function so that its exceptions keep their tracebacks, but no local variables."""
 
     @wraps(function)

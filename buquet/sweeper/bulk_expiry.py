@@ -1,7 +1,5 @@
 """Expires the late tasks of several batches together, as one step of a catch-up."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress

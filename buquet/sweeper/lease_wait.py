@@ -4,8 +4,6 @@ A command has no heartbeat of its own, so it can't tell whether the store has ju
 an outage, in which all leases lapsed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import datetime, timedelta

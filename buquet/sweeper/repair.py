@@ -1,7 +1,5 @@
 """Makes up for missing index entries and journal records, as after a copy with another tool."""
 
-from __future__ import annotations
-
 from collections import Counter
 from contextlib import suppress
 from datetime import datetime

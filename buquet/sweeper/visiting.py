@@ -1,7 +1,5 @@
 """Visits a batch: reads it, settles it, and commits the change."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from typing import NamedTuple

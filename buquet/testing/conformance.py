@@ -15,8 +15,6 @@ survive a fork, also subclass `ForkConformance`.
 
 # ruff: noqa: D102, S101 -- these are tests: their names say it, and they assert
 
-from __future__ import annotations
-
 import multiprocessing
 import secrets
 import threading
@@ -24,15 +22,12 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import timedelta
-from typing import TypeVar
 
 from buquet.clock import SystemClock
 from buquet.errors import StoreError, StoreUnclear, StoreUnsuitable
 from buquet.ledger.compare_and_set import Lost, put_if_unchanged
 from buquet.store import Change, Conflict, Store, Stored, check_store
 from buquet.store.base import COMMIT_TIME_LIMIT, PAGE, with_defaults
-
-T = TypeVar("T")
 
 THREADS = 4  # some servers make contenders for one key wait for seconds
 
@@ -453,7 +448,7 @@ def append(store: Store, key: str, mark: bytes) -> None:
             return
 
 
-def at_once(act: Callable[[int], T], threads: int = THREADS) -> list[T]:
+def at_once[T](act: Callable[[int], T], threads: int = THREADS) -> list[T]:
     """Call a function in parallel threads. Return the results, or raise the first error."""
     barrier = threading.Barrier(threads)
 

@@ -1,11 +1,9 @@
 """A store that fails or crashes where a test wants it to."""
 
-from __future__ import annotations
-
+import builtins
 import threading
 from collections.abc import Callable, Iterable
 from datetime import datetime
-from typing import TypeVar
 
 from attrs import frozen
 
@@ -13,8 +11,6 @@ from buquet.clock import Clock
 from buquet.core.keys import DOORBELL
 from buquet.store import Change, Conflict, Listed, Store, Stored
 from buquet.store.base import PAGE, commit_in_steps, with_defaults
-
-T = TypeVar("T")
 
 
 class Crash(BaseException):
@@ -112,7 +108,7 @@ class FaultyStore(Store):
         """Delete an object if its etag matches."""
         return self._call("delete", key, lambda: self.store.delete_if(key, etag))
 
-    def list(self, prefix: str, *, after: str = "", limit: int = PAGE) -> list[Listed]:
+    def list(self, prefix: str, *, after: str = "", limit: int = PAGE) -> builtins.list[Listed]:
         """List keys."""
         return self._call("list", prefix, lambda: self.store.list(prefix, after=after, limit=limit))
 
@@ -135,7 +131,7 @@ class FaultyStore(Store):
         """Close the store. This works after a crash, too."""
         self.store.close()
 
-    def _call(self, op: str, key: str, act: Callable[[], T]) -> T:
+    def _call[T](self, op: str, key: str, act: Callable[[], T]) -> T:
         self._crash_if_dead()
         if key == DOORBELL:
             return act()

@@ -1,7 +1,5 @@
 """Asserts which tasks the code under test has submitted."""
 
-from __future__ import annotations
-
 from typing import Any, Protocol
 
 from buquet.client.queue import Queue

@@ -1,7 +1,5 @@
 """Converts JSON to pydantic models, using their own validation. It never imports pydantic."""
 
-from __future__ import annotations
-
 import sys
 from collections import deque
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """Tasks that were submitted just before a run began, and are not yet due by the run's clock."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress

@@ -1,7 +1,5 @@
 """The immutable values that go into the scheduler and come out. Times are in epoch seconds."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping, Sequence
 from datetime import datetime

@@ -1,7 +1,5 @@
 """The report of a run or a drain."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from datetime import datetime
 

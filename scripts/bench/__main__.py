@@ -1,7 +1,5 @@
 """Measures buquet against its peers: `python scripts/bench [GROUP ...]`."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

@@ -1,7 +1,5 @@
 """One Celery app on the working tree, on the last release, and on Redis, in turns."""
 
-from __future__ import annotations
-
 import compileall
 import json
 import os

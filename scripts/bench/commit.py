@@ -1,7 +1,5 @@
 """Large commits of Django and SQLAlchemy, on SeaweedFS over HTTPS at twice the usual distance."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path

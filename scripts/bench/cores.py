@@ -1,7 +1,5 @@
 """CPU-bound tasks: threads on free-threaded Python, against processes."""
 
-from __future__ import annotations
-
 import hashlib
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """One trial of the `cores` group: a worker command runs a stored backlog of CPU-bound tasks."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """What the disk takes to keep a little: without that, no figure of a durable queue can be read."""
 
-from __future__ import annotations
-
 import os
 from statistics import median
 from time import perf_counter

@@ -1,7 +1,5 @@
 """One Django project on each of the queues that its owner might choose."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """The Django project of the `django` group, deployed on one queue in an empty folder."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Callable, Iterator

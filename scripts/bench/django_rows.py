@@ -1,7 +1,5 @@
 """The rows of the `django` group: each queue, on each store that a Django project would give it."""
 
-from __future__ import annotations
-
 import sys
 from functools import cache
 from importlib.metadata import version

@@ -1,7 +1,5 @@
 """Empty stores for the rows of the `django` group."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from functools import cached_property

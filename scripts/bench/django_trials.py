@@ -1,7 +1,5 @@
 """What the `django` group does to a project: the speed trial and the kill trial."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Sequence
 from statistics import median

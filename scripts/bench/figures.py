@@ -1,7 +1,5 @@
 """What was measured: a figure, its runs, what it is to reach, and what others reach."""
 
-from __future__ import annotations
-
 from statistics import median
 
 from attrs import field, frozen

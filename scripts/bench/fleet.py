@@ -1,7 +1,5 @@
 """Worker processes with default settings on SeaweedFS, and what their tasks cost."""
 
-from __future__ import annotations
-
 import os
 import random
 from collections import Counter

@@ -1,7 +1,5 @@
 """The groups of benchmarks: a name, and what measures them one after another."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 from scripts.bench import (

@@ -3,8 +3,6 @@
 That is CPU time on SQLite, and requests in a bucket.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from datetime import date, timedelta

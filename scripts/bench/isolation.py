@@ -4,8 +4,6 @@ Each queue drains empty tasks one at a time, with and without a child process. T
 leaves the store out of the comparison, and includes the start of buquet's child.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from pathlib import Path

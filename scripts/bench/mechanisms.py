@@ -4,8 +4,6 @@ docs/internals/scheduler.md ends with the figures. To add a mechanism, add a row
 and if no workload suits it, a function to `mechanisms_workloads.py` or `mechanisms_crashes.py`.
 """
 
-from __future__ import annotations
-
 import inspect
 import math
 from collections.abc import Iterator, Mapping

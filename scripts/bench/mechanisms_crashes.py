@@ -4,8 +4,6 @@ They follow the conventions of `mechanisms_workloads.py`. A *culprit* is a task 
 worker. A supervisor replaces the worker after two seconds, and cron starts a burst each minute.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from buquet import TaskStatus

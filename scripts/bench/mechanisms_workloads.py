@@ -4,8 +4,6 @@ A workload gets a new simulated fleet, and returns its results. Its docstring is
 Workers have eight threads unless the workload says otherwise.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """How real processes catch up on a weekend of overdue single tasks in a SQLite file."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """The `postgres` group: workers under load, and polls after many tasks."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from statistics import median

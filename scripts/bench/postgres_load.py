@@ -1,7 +1,5 @@
 """Real workers on PostgreSQL, from the working tree and from the last release in turn."""
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

@@ -1,7 +1,5 @@
 """Processes: how long they take to start, and how much memory a worker needs."""
 
-from __future__ import annotations
-
 import os
 import random
 import re

@@ -1,7 +1,5 @@
 """Programs run for a measurement, and waiting for what they do."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import threading

@@ -1,7 +1,5 @@
 """Contestants, and races between them: each is run as a process of its own, one after another."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

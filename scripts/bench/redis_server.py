@@ -1,7 +1,5 @@
 """A Redis server of this machine, for the peers that need one."""
 
-from __future__ import annotations
-
 import shutil
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """What is shown of the figures: tables to read, or JSON."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 

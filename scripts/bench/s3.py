@@ -1,7 +1,5 @@
 """How fast one worker runs a backlog on SeaweedFS, behind a wire that delays each request."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial

@@ -6,8 +6,6 @@ line of a request, so that it costs little beside what is measured.
 In TLS mode it serves HTTPS and closes idle connections, as a real bucket does.
 """
 
-from __future__ import annotations
-
 import asyncio
 import multiprocessing
 import ssl

@@ -1,7 +1,5 @@
 """Where the benchmarks on S3 measure: a SeaweedFS server behind a wire, and what it costs."""
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The `scale` group: queries of a long history, and catching up on an overdue backlog."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from scripts.bench import history, overdue

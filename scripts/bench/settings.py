@@ -1,7 +1,5 @@
 """How the benchmarks are to be run."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """A web app on one SQLite file, with the working tree, the last release and huey in turn."""
 
-from __future__ import annotations
-
 import compileall
 import sys
 from collections.abc import Iterator

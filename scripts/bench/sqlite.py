@@ -1,7 +1,5 @@
 """SQLite: tasks submitted one by one and many at once, and drained, beside huey."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator, Sequence
 from importlib.metadata import version

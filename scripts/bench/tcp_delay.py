@@ -1,7 +1,5 @@
 """A TCP proxy on loopback that makes a server seem further away."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Urgent tasks beside a backlog on SQLite, beside huey: deadlines met, and waits."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from attrs import evolve, frozen

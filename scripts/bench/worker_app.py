@@ -1,7 +1,5 @@
 """What the workers of the benchmarks run: `buquet worker scripts.bench.worker_app:worker`."""
 
-from __future__ import annotations
-
 import os
 import threading
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A chain and a join on SQLite, beside huey. Each task reads the results of those before it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from attrs import evolve

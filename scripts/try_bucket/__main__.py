@@ -6,8 +6,6 @@ The trial runs in a process group of its own. This process writes nothing, so af
 kill that group, and then remove a prefix that nobody writes to any more.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import secrets

@@ -1,7 +1,5 @@
 """Removes everything under the prefix of a store, with old versions and delete markers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial

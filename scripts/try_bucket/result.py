@@ -1,7 +1,5 @@
 """What the trial of a bucket has found, and how that is shown."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from attrs import define, field

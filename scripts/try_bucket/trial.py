@@ -1,7 +1,5 @@
 """Tries the empty store of BUQUET_URL, and writes what it found to the file that is named."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys
@@ -15,7 +13,6 @@ from pathlib import Path
 from queue import Empty, SimpleQueue
 from statistics import median
 from time import perf_counter
-from typing import TypeVar
 
 from attrs import asdict, define, field
 
@@ -27,8 +24,6 @@ from buquet.store.check import check_conditional_deletes, check_update_needs_obj
 from buquet.testing.conformance import THREADS, StoreConformance, assert_written
 from scripts.soak import Settings, soak
 from scripts.try_bucket.result import Result, say
-
-T = TypeVar("T")
 
 GAPS = {
     "test_deleting_on_a_condition_leaves_what_has_changed": check_conditional_deletes,
@@ -91,7 +86,7 @@ class Trial:
         """Time each kind of request, one at a time."""
         store, samples = self.store, defaultdict(list)
 
-        def timed(name: str, act: Callable[..., T], *arguments: object, **options: object) -> T:
+        def timed[T](name: str, act: Callable[..., T], *arguments: object, **options: object) -> T:
             begun = perf_counter()
             answer = act(*arguments, **options)
             samples[name].append((perf_counter() - begun) * 1000)

@@ -1,7 +1,5 @@
 """Running a command in this process, on a terminal or on other real files."""
 
-from __future__ import annotations
-
 import os
 import pty
 import re

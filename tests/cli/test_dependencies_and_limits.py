@@ -1,7 +1,5 @@
 """Commands submit and show dependencies, and show who holds a limit."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from typing import Any

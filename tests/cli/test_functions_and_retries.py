@@ -1,7 +1,5 @@
 """Commands tell Django functions apart, and retries from scheduled tasks."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """An object that the store refuses to give out, such as one in an archive, costs no other."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Acts on many tasks that are broken off: what has not begun is not done."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Wrong arguments are refused in words, and make nobody wait for ever."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any

@@ -298,7 +298,7 @@ def test_a_broken_and_repeated_submit_leaves_one_task_and_no_gap(fault, earlier)
         getattr(store, fault)(number, *[StoreUnclear("no response")] * (fault == "fail_after"))
         try:
             world.queue(store, seed=2).submit("ok", "own", order_key="key", idempotency_key="once")
-        except (Crash, StoreUnavailable, StoreUnclear, SubmitUnclear):
+        except Crash, StoreUnavailable, StoreUnclear, SubmitUnclear:
             assert not world.missing_entries()
         append(queue, 3, "email")
         queue.submit("ok", "own", order_key="key", idempotency_key="once")

@@ -1,7 +1,5 @@
 """Inputs and outputs above 64 KiB are stored apart from their batch."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Any
 

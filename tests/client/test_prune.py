@@ -1,7 +1,5 @@
 """`prune` deletes what ended long ago, with all that belongs to it, and nothing else."""
 
-from __future__ import annotations
-
 import json
 import tracemalloc
 from collections import Counter

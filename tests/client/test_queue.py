@@ -1,7 +1,5 @@
 """Finding and changing tasks, and being told of them."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Functions as tasks: declared once, submitted like calls, run by workers."""
 
-from __future__ import annotations
-
 import json
 import pickle
 import re

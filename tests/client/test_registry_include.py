@@ -1,7 +1,5 @@
 """A registry that includes others, and the registries whose startup hooks a worker calls."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 
 import pytest

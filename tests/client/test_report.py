@@ -1,7 +1,5 @@
 """A report keeps little in memory, and its cost is known beforehand."""
 
-from __future__ import annotations
-
 import gc
 from collections import Counter
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Managing schedules from an app's own code: saving a prepared call, lookup and deletion."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import date
 from typing import Any

@@ -1,7 +1,5 @@
 """All decisions are by the store's clock: machines that are off, zones and the change of clocks."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta

@@ -3,8 +3,6 @@
 These tests check guarantees 1 and 8 in docs/guarantees.md.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

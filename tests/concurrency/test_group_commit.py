@@ -1,7 +1,5 @@
 """Threads that write at the same moment share one write, and each learns what came of its own."""
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import ThreadPoolExecutor
 

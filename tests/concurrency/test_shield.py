@@ -1,7 +1,5 @@
 """Interruptions come, and never where they would do harm."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import threading

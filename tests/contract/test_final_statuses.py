@@ -1,7 +1,5 @@
 """Which hooks, log lines, metrics and signals follow each way in which a task can end."""
 
-from __future__ import annotations
-
 import ast
 import gc
 import inspect
@@ -23,6 +21,8 @@ from typing import NamedTuple
 
 import django
 import pytest
+from django.tasks.backends.base import BaseTaskBackend
+from django.tasks.signals import task_finished
 from django.test import override_settings
 from prometheus_client import REGISTRY
 
@@ -37,7 +37,6 @@ from buquet import (
     connect,
 )
 from buquet.contrib.django import get_queue, tasks
-from buquet.contrib.django.compat import BaseTaskBackend, task_finished
 from buquet.contrib.django.worker import make_worker
 from buquet.core import transitions
 from buquet.core.codec import decode_batch

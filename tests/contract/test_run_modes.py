@@ -33,7 +33,7 @@ class Node:
     needs: list[int]
     """Earlier siblings."""
     is_unique: bool
-    children: list["Node"] = field(factory=list)
+    children: list[Node] = field(factory=list)
 
 
 class Program:

@@ -3,9 +3,9 @@
 from datetime import date, timedelta
 
 import pytest
+from django.tasks.signals import task_finished
 
 from buquet import BuquetError
-from buquet.contrib.django.compat import task_finished
 from tests.contract.ways import RUN, over
 
 HOUR = timedelta(hours=1)

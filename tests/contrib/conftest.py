@@ -1,7 +1,5 @@
 """A Django site, set up once in a process."""
 
-from __future__ import annotations
-
 import django
 import pytest
 

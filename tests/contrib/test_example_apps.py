@@ -1,7 +1,5 @@
 """The sample sites work as their pages say: a server and a worker, each started by its command."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Traces: from the submit, through the store, to each attempt."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

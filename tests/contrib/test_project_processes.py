@@ -1,7 +1,5 @@
 """Every process of a Django or Flask site has the same store, defaults and handlers."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess
@@ -88,9 +86,6 @@ TASKS = {{"default": {{"BACKEND": BACKEND, "OPTIONS": OPTIONS}}}}
     "shop/tasks.py": "from buquet.contrib.django import tasks" + INCLUDES,
 }
 
-WITHOUT_TASKS = DJANGO | {
-    "sitecustomize.py": "import sys\nsys.modules |= {'django_tasks': None, 'django.tasks': None}"
-}
 
 FLASK = {
     "manage.py": """
@@ -143,9 +138,7 @@ def manage(request, tmp_path):
     return run
 
 
-@pytest.mark.parametrize(
-    "manage", [DJANGO, WITHOUT_TASKS, FLASK], ids=["django", "no-tasks", "flask"], indirect=True
-)
+@pytest.mark.parametrize("manage", [DJANGO, FLASK], ids=["django", "flask"], indirect=True)
 def test_workers_children_sweeps_and_commands_see_the_same_site(manage, tmp_path):
     types = ["in_view", "in_thread", "in_child"]
     lines = [json.dumps({"type": name, "input": {}}) for name in types]
@@ -244,22 +237,6 @@ def test_a_handler_finds_the_store_in_the_environment(manage, file, tmp_path):
         manage("buquet", "worker", "--burst")
 
         assert queue.get(task.id).output == f"sqlite:///{tmp_path / file}"
-
-
-@pytest.mark.parametrize("manage", [WITHOUT_TASKS], ids=["no-tasks"], indirect=True)
-def test_a_site_without_django_tasks_has_its_settings_checked(manage, tmp_path):
-    with (tmp_path / "settings.py").open("a") as settings:
-        settings.write(
-            "OPTIONS['max_retrys'] = 1\n"
-            "TASKS['typo'] = {'BACKEND': 'buquet.contrib.django.BuquetBackend'}\n"
-            "TASKS['own'] = {'BACKEND': 'shop.Backend'}\n"
-        )
-
-    told = manage("check", code=1)
-
-    assert "Did you mean 'max_retries'?" in told
-    assert "TASKS['typo'] names the backend" in told
-    assert "TASKS['own'] has no effect" in told
 
 
 @pytest.mark.parametrize("manage", [DJANGO], ids=["django"], indirect=True)

@@ -3,7 +3,6 @@
 import re
 import shutil
 from contextlib import ExitStack, contextmanager
-from importlib.util import find_spec
 
 import pytest
 
@@ -18,8 +17,8 @@ SERVERS = {
 }
 WORKERS = {"django": "python manage.py buquet_worker", "flask": "flask --app club buquet worker"}
 
-DJANGO_TASKS = f"""
-from {"django.tasks" if find_spec("django.tasks") else "django_tasks"} import task
+DJANGO_TASKS = """
+from django.tasks import task
 from buquet.contrib.django import tasks
 
 @task

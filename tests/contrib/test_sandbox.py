@@ -1,7 +1,5 @@
 """A site's own tests reach neither its real queue nor each other, under any runner."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys
@@ -34,7 +32,7 @@ django.setup()
 
 from buquet import connect
 from buquet.contrib.django import get_queue, tasks
-from buquet.contrib.django.compat import BaseTaskBackend
+from django.tasks.backends.base import BaseTaskBackend
 from buquet.contrib.django.worker import make_worker
 from buquet.contrib.flask import Buquet
 from settings import BACKEND

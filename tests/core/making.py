@@ -1,7 +1,5 @@
 """Tasks, batches and facts for tests of the pure core."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Whatever happens to a batch, in whatever order and however much later: the rules that hold."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import datetime, timedelta
 

@@ -3,8 +3,6 @@
 These tests check guarantee 8 in docs/guarantees.md.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import uuid
@@ -161,7 +159,7 @@ def same(one: Any, other: Any) -> bool:
     if isinstance(one, dict):
         return list(one) == list(other) and all(same(one[key], other[key]) for key in one)
     if isinstance(one, list):
-        return len(one) == len(other) and all(map(same, one, other))
+        return len(one) == len(other) and all(map(same, one, other, strict=True))
     if isinstance(one, float):
         return one == other and math.copysign(1, one) == math.copysign(1, other)
     return bool(one == other)

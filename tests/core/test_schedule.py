@@ -1,7 +1,5 @@
 """When schedules are due, and which runs are to be planned."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from itertools import pairwise, takewhile
 from typing import Any

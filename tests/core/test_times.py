@@ -1,7 +1,5 @@
 """Times that a user passes: with a zone or without, and what is no time at all."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta, timezone
 from typing import Any

@@ -3,8 +3,6 @@
 These tests check guarantee 4 in docs/guarantees.md, and the retry and deadline policies.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import datetime, timedelta
 from functools import partial

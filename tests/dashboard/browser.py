@@ -1,7 +1,5 @@
 """A browser without a screen: it follows links, keeps cookies and sends forms."""
 
-from __future__ import annotations
-
 import io
 import re
 from collections.abc import Iterable

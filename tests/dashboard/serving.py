@@ -1,7 +1,5 @@
 """Serves a dashboard on loopback, for a real browser."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from threading import Thread

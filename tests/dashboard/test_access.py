@@ -1,7 +1,5 @@
 """Who may see the dashboard, and who may change anything."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import TYPE_CHECKING

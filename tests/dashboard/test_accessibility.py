@@ -1,7 +1,5 @@
 """The pages can be read and used by all: contrast, names of controls, keyboard."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """What the dashboard costs: requests are counted, and however many pages are open, they are few."""
 
-from __future__ import annotations
-
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from threading import Barrier

@@ -1,7 +1,5 @@
 """Whatever others have written, it is shown as text, and each page loads nothing but its style."""
 
-from __future__ import annotations
-
 from base64 import b64encode
 from datetime import timedelta
 from functools import partial

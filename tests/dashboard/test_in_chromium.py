@@ -1,7 +1,5 @@
 """The dashboard in a real browser, as people use it: with a mouse, by keyboard, and on a phone."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Lists and counts are right in a queue of many pages, and cost what they show."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from datetime import timedelta

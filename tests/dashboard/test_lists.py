@@ -1,7 +1,5 @@
 """The list of tasks: filters, pages, and changes of many."""
 
-from __future__ import annotations
-
 import re
 from datetime import timedelta
 from urllib.parse import urljoin

@@ -1,7 +1,5 @@
 """The page of the report, and the filter by an argument."""
 
-from __future__ import annotations
-
 import pytest
 
 from buquet import Queue, Sweeper

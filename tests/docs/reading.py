@@ -1,7 +1,5 @@
 """The project's documents, and the code, links and headings in them."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

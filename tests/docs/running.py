@@ -5,18 +5,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-import django
-
 from tests.docs.reading import ROOT, blocks
-
-
-def for_this_django(code: str) -> str:
-    """Change the code of the page as it says that Django 5.2 needs it."""
-    if django.VERSION >= (6, 0):
-        return code
-    return code.replace("from django.tasks", "from django_tasks").replace(
-        '["shop", ', '["shop", "django_tasks", '
-    )
 
 
 def run_block(page, part, folder):

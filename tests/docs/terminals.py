@@ -5,8 +5,6 @@ Output at the top of a block comes from the worker's terminal, where `^C` presse
 `...` stands for any output.
 """
 
-from __future__ import annotations
-
 import os
 import pty
 import re

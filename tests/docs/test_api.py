@@ -1,10 +1,9 @@
 """The public names are complete, sorted and documented."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 import re
+from annotationlib import Format, get_annotations
 from functools import cache
 from itertools import pairwise
 from pkgutil import resolve_name
@@ -144,7 +143,7 @@ def find_function(heading: str, name: str):
 
 
 def parameters_of(function) -> list[inspect.Parameter]:
-    found = inspect.signature(function).parameters.values()
+    found = inspect.signature(function, annotation_format=Format.STRING).parameters.values()
     return [each.replace(annotation=each.empty) for each in found if each.name != "self"]
 
 
@@ -188,9 +187,8 @@ def test_the_changelog_ends_at_this_version() -> None:
 
 
 def words_in_annotations(value):
-    text = str(getattr(value, "__annotations__", ""))
-    # Python 3.14 also shows the class that has declared an inherited key.
-    return re.findall(r"\w+", re.sub(r"owner=<class '[\w.]+'>", "", text))
+    annotations = get_annotations(value, format=Format.STRING) if callable(value) else {}
+    return re.findall(r"\w+", " ".join(annotations.values()))
 
 
 def test_the_types_in_public_signatures_are_exported():

@@ -1,7 +1,5 @@
 """What the documents say about the modules is true."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """The code in the documents runs as written."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import subprocess

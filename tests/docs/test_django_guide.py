@@ -1,7 +1,5 @@
 """The site that the page on Django builds works."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex
@@ -15,7 +13,6 @@ from django.core.management import call_command
 from buquet import TaskStatus, connect
 from buquet.core.model import RUN_AUTHOR_PREFIX
 from tests.docs.reading import ROOT, blocks, python_under, shown
-from tests.docs.running import for_this_django
 from tests.support.s3_servers import S3Server
 
 PAGE = ROOT / "docs" / "django.md"
@@ -42,8 +39,7 @@ def test_example_site_behaves_as_documented(
         call_command(*shlex.split(command, comments=True))
     steps = ["from mysite.worker import worker"]
     from_celery = python_under(MIGRATING, "Moving a Django project from Celery")
-    for block in [*blocks(PAGE, "python"), *from_celery]:
-        code = for_this_django(block)
+    for code in [*blocks(PAGE, "python"), *from_celery]:
         if name := re.match(r"# (\w+/\w+\.py)\n", code):
             with (tmp_path / name[1]).open("a") as file:
                 file.write(code)

@@ -9,7 +9,6 @@ import pytest
 from django.core.management import call_command
 
 from tests.docs.reading import ROOT, blocks
-from tests.docs.running import for_this_django
 
 SETTINGS = """
 INSTALLED_APPS += ["shop", "buquet.contrib.django"]
@@ -64,7 +63,7 @@ def test_each_row_is_right_however_its_task_ends(tmp_path, monkeypatch):
     page = blocks(ROOT / "docs/django-table.md", "python")
     for code in (*page, f"# mysite/settings.py{SETTINGS}", f"# shop/tasks.py{HANDLERS}"):
         with Path(code.split()[1]).open("a") as file:
-            file.write(for_this_django(code))
+            file.write(code)
     site = {"DJANGO_SETTINGS_MODULE": "mysite.settings", "PYTHONPATH": f".{os.pathsep}{ROOT}"}
     env = {name: value for name, value in os.environ.items() if name != "BUQUET_URL"} | site
 

@@ -1,7 +1,5 @@
 """The pages for readers of the code name what is there."""
 
-from __future__ import annotations
-
 import importlib
 import inspect
 import pkgutil

@@ -1,7 +1,5 @@
 """No link in the documents is dead, and every document can be reached."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

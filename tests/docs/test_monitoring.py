@@ -1,7 +1,5 @@
 """The alerts, the board and the page on observability name metrics that there are."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

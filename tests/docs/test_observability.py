@@ -1,7 +1,5 @@
 """The code in the page on observability, with the real SDK of Sentry and a server of our own."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import os
@@ -175,10 +173,10 @@ make_worker().run(burst=True)
 """
 
 SHOP = """
-import django, sentry_sdk
-from importlib import import_module
+import sentry_sdk
+from django.tasks import task
 
-@import_module("django.tasks" if django.VERSION >= (6, 0) else "django_tasks").task
+@task
 def fail(name):
     sentry_sdk.set_user({"id": name})
     raise ValueError(name)

@@ -1,7 +1,5 @@
 """The names in the documents exist: methods, arguments, commands, environment variables."""
 
-from __future__ import annotations
-
 import inspect
 import json
 import re

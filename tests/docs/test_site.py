@@ -1,7 +1,5 @@
 """`make docs` builds a site without warnings, whose search and reference work in a browser."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The diagram of a task's life is what the code does, and what its table says."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from contextlib import suppress

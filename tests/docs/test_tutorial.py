@@ -1,7 +1,5 @@
 """The tutorial works as it is written, with real processes."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

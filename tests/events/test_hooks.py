@@ -1,7 +1,5 @@
 """Hooks run after the write and outside of locks; whatever they raise harms nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Documents as they are in a bucket, and what may become of them: damaged in every way."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from copy import deepcopy

@@ -1,7 +1,5 @@
 """How much is tried: a little and always the same in CI, much and at random in `make fuzz`."""
 
-from __future__ import annotations
-
 import inspect
 import os
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A bucket into which anybody may write: the work goes on, and what is not ours stays as it is."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from datetime import timedelta
@@ -230,7 +228,7 @@ class Bucket(RuleBasedStateMachine):
     def try_to(self, act: Callable[[str], Any], task_id: str) -> None:
         try:
             act(task_id)
-        except (TaskNotFound, InvalidTransition, DamagedObject):
+        except TaskNotFound, InvalidTransition, DamagedObject:
             assert task_id not in self.good or self.queue.get(task_id)
 
     def new_queue(self) -> Queue:

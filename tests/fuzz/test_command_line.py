@@ -1,7 +1,5 @@
 """Whatever is typed: an exit code that is documented, no traceback, and no task is lost."""
 
-from __future__ import annotations
-
 import json
 import logging
 import os

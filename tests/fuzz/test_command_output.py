@@ -1,7 +1,5 @@
 """Whatever is in a bucket: it is shown, or said to be damaged, and moves no cursor."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from typing import Any

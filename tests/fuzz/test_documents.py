@@ -1,7 +1,5 @@
 """Any bytes under a key of ours are a document, or damaged; nothing else comes of them."""
 
-from __future__ import annotations
-
 import json
 from datetime import timedelta
 

@@ -1,7 +1,5 @@
 """Any text is a key of ours, which it says again exactly, or it is nobody's."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What people write by hand: durations, rates, URLs, the environment. It is read, or refused."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from datetime import timedelta

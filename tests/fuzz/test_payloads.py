@@ -1,7 +1,5 @@
 """Whatever is given as an input comes back as it was, on each store, or is refused by its path."""
 
-from __future__ import annotations
-
 import datetime as dt
 import decimal
 import enum
@@ -93,7 +91,11 @@ def arrives_as(sent: Any, got: Any) -> bool:
                 for (name, value), (key, item) in pairs
             )
         case list() | tuple():
-            return type(got) is list and len(got) == len(sent) and all(map(arrives_as, sent, got))
+            return (
+                type(got) is list
+                and len(got) == len(sent)
+                and all(map(arrives_as, sent, got, strict=True))
+            )
         case None | bool():
             return got is sent
         case float():

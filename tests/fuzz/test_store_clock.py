@@ -1,7 +1,5 @@
 """However strange the dates that a store sends: its time is bounded, and does not go back."""
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta
 
 from attrs import frozen

@@ -1,7 +1,5 @@
 """What the worker processes of these tests run: `buquet worker tests.integration.app:worker`."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from datetime import timedelta

@@ -4,8 +4,6 @@ A run has 5,000 tasks and makes about 2,000 requests. Over a hundred of the task
 alone, and most of the requests are about these: one takes nearly as many as a hundred together.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import threading

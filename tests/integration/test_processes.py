@@ -1,7 +1,5 @@
 """Worker processes: stopped, killed, held, and kept going by a supervisor."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """A short run of the soak: see scripts/soak.py."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -139,7 +139,7 @@ class Server:
                     connection.request("GET", f"/{key}/{ttl}")
                     response = connection.getresponse()
                     body = response.read()
-            except (ConnectionError, IncompleteRead):  # as a client does, try again with the key
+            except ConnectionError, IncompleteRead:  # as a client does, try again with the key
                 return False
             assert response.status == 200, body
             if not body:  # killed after the headers

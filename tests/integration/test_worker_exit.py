@@ -1,7 +1,5 @@
 """A worker process ends on time, whatever the code of its user has left behind."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Traffic over a faulty network: producers and workers in threads, and what became of it all."""
 
-from __future__ import annotations
-
 import random
 import threading
 from collections import Counter

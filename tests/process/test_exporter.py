@@ -1,7 +1,5 @@
 """Metrics over HTTP: of one process, and the sums of several."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """Requests to stop, by signals and from a supervisor: which of them are one and the same."""
 
-from __future__ import annotations
-
 import signal
 import socket
 import threading

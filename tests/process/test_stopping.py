@@ -1,7 +1,5 @@
 """How workers stop: by which requests, in which order, and with which exit code."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

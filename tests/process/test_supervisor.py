@@ -1,7 +1,5 @@
 """What a supervisor does about what happens; with real processes: tests/integration."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -3,8 +3,6 @@
 These tests check guarantees 1, 2 and 4 in docs/guarantees.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """A connection that breaks before the answer: on a real client, through a real proxy."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

@@ -3,8 +3,6 @@
 These tests check guarantee 2 in docs/guarantees.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 

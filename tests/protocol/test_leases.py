@@ -3,8 +3,6 @@
 These tests check guarantee 3 in docs/guarantees.md.
 """
 
-from __future__ import annotations
-
 from datetime import timedelta
 from functools import partial
 from typing import Any

@@ -3,8 +3,6 @@
 These tests check guarantees 3 and 5 in docs/guarantees.md.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Callable

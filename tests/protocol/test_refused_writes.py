@@ -1,7 +1,5 @@
 """A store that answers reads and refuses writes: that is its error, not a race that was lost."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import timedelta
 

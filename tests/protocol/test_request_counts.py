@@ -1,7 +1,5 @@
 """What each act costs on S3, in requests: DESIGN's table, counted on a real client."""
 
-from __future__ import annotations
-
 import random
 import threading
 from collections import Counter

@@ -1,7 +1,5 @@
 """A write whose answer is lost, or is a refusal of what had got through, is settled by looking."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from itertools import cycle

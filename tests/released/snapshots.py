@@ -56,5 +56,5 @@ def without_additions(new, old):
     if isinstance(new, dict) and isinstance(old, dict):
         return {key: without_additions(new[key], old[key]) for key in old if key in new}
     if isinstance(new, list) and isinstance(old, list) and len(new) == len(old):
-        return list(map(without_additions, new, old))
+        return list(map(without_additions, new, old, strict=True))
     return new

@@ -1,7 +1,5 @@
 """The benchmarks run, and tell what they have measured."""
 
-from __future__ import annotations
-
 import json
 import os
 import runpy

@@ -1,7 +1,5 @@
 """The `cores` benchmark group."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

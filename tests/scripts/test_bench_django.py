@@ -1,7 +1,5 @@
 """The `django` benchmark group."""
 
-from __future__ import annotations
-
 import pytest
 from attrs import astuple
 

@@ -1,7 +1,5 @@
 """Each row of the group `mechanisms` still switches something off."""
 
-from __future__ import annotations
-
 import pytest
 from attrs import evolve
 

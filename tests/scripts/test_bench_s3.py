@@ -1,7 +1,5 @@
 """The benchmarks on S3 count and time what they should, on a real server."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from time import perf_counter
 

@@ -1,7 +1,5 @@
 """MinIO with identities, each of which may do what a policy allows and nothing else."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager

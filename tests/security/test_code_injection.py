@@ -1,7 +1,5 @@
 """No document becomes code: nothing from the store is unpickled, evaluated or run by a shell."""
 
-from __future__ import annotations
-
 import ast
 import sys
 from pathlib import Path

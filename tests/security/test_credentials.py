@@ -1,7 +1,5 @@
 """Credentials are in no error, no log and no repr."""
 
-from __future__ import annotations
-
 import logging
 import traceback
 

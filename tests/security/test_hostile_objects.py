@@ -1,7 +1,5 @@
 """Whatever is in the bucket, it is read or passed over, and the tasks beside it run."""
 
-from __future__ import annotations
-
 import json
 import threading
 from collections.abc import Callable

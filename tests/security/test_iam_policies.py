@@ -1,7 +1,5 @@
 """The policies in docs/s3.md give what they say, and no right in them is one too many."""
 
-from __future__ import annotations
-
 import json
 import threading
 from collections.abc import Callable, Iterator

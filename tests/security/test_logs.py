@@ -1,7 +1,5 @@
 """A log tells of one event on one line, whatever is in its words."""
 
-from __future__ import annotations
-
 import json
 import logging
 from io import StringIO

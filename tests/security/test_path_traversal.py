@@ -1,7 +1,5 @@
 """No name leads out of its place: prefixes, files, task types, ids."""
 
-from __future__ import annotations
-
 import os
 import stat
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What is small in memory and without end as JSON is refused at once."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

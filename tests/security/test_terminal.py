@@ -1,7 +1,5 @@
 """What others have written is shown as it is, and steers no terminal."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Each threat in the manual has tests, and each test of security belongs to a threat."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 

@@ -9,8 +9,6 @@ python -m tests.simulation --fault "strays are left" --first 10 --seeds 1
 python -m tests.simulation --renew
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

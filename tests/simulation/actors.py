@@ -3,8 +3,6 @@
 Codes such as G4 refer to the numbered guarantees in docs/guarantees.md.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
@@ -209,7 +207,7 @@ class Part:
             is_seen = isinstance(found, Stored) and error.task_ids[0].encode() in found.body
             if is_new and is_own and is_seen:
                 report("G1: a submit was stored and seen, and called unclear")
-        except (StoreError, UniqueConflict, UnknownDependency):
+        except StoreError, UniqueConflict, UnknownDependency:
             self._note_refusal({each["token"] for each in inputs})
         else:
             if act.on_conflict == "debounce" and tasks[0].input != inputs[0]:
@@ -223,7 +221,7 @@ class Part:
             with self._keys_of_ended_tasks_are_free(act) as answers:
                 tasks = self.queue.submit_many(pairs, batch_size=2, **self._options(act))
                 answers.extend(tasks)
-        except (StoreUnavailable, UnknownDependency):  # before the first task was sent
+        except StoreUnavailable, UnknownDependency:  # before the first task was sent
             self._note_refusal({each["token"] for each in inputs})
         except SubmitManyError as error:
             self._note_tasks(error.stored)
@@ -250,7 +248,7 @@ class Part:
             self._note_tasks(error.stored)
             if not error.unclear:
                 self._note_refusal(tokens - {task.input["token"] for task in error.stored})
-        except (StoreError, UniqueConflict):
+        except StoreError, UniqueConflict:
             self._note_refusal(tokens)
         else:
             for task, (_, input, _) in zip(tasks, calls, strict=False):
@@ -322,7 +320,7 @@ class Part:
         except TaskNotFound:
             if task_id not in self.server.deleted:
                 report(f"G2: {task_id} was stored, and is not found")
-        except (StoreUnavailable, SubmitUnclear):
+        except StoreUnavailable, SubmitUnclear:
             pass
 
     def _resubmit(self, task_id: str) -> None:

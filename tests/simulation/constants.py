@@ -1,7 +1,5 @@
 """The constants of buquet that plans shrink, so that a few tasks reach the code for many."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """A store like PostgreSQL behind the simulated network, and the rules `group` and `bound`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import cache, partial
 from typing import Any

@@ -1,7 +1,5 @@
 """The rules of `depends_on`, judged from what the store held at each moment."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Sequence
 from datetime import datetime, timedelta

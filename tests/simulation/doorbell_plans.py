@@ -1,7 +1,5 @@
 """Adds to the plan of any family what goes wrong with the doorbell, and sizes for its constants."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from random import Random
 

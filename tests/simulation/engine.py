@@ -7,8 +7,6 @@ runs, and the same plan gives the same run.
 Codes such as G4 refer to the numbered guarantees in docs/guarantees.md.
 """
 
-from __future__ import annotations
-
 import ctypes
 import heapq
 import itertools

@@ -1,7 +1,5 @@
 """Plans that all use a shared limit and `depends_on`. They are short, so that many can run."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from random import Random
 

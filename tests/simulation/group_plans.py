@@ -1,7 +1,5 @@
 """Plans on a store like PostgreSQL, in which groups of commits and notifications go wrong."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from random import Random
 from typing import Any

@@ -4,8 +4,6 @@ Whether a writer rings follows from the plan, and not from what it sends: so a r
 out by mistake earns no more time. Times are seconds since the start of the run.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from typing import NamedTuple
@@ -60,7 +58,7 @@ class Hearing(Rules):
         try:
             ring = json.loads(body)
             at, cover = ring["at"] - START.timestamp(), ring["cover"]
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             at = cover = math.nan
         is_sane = abs(at - self._now) < 60
         self._rings.append(_Ring(self._now, *((at + cover, cover) if is_sane else (self._now, 0))))

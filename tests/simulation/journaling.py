@@ -1,7 +1,5 @@
 """The rule `journal`, and plans in which the journal's requests are slow, fail or are denied."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from datetime import datetime
 from random import Random

@@ -1,7 +1,5 @@
 """The rules of shared limits, judged from the store and from the handlers that really run."""
 
-from __future__ import annotations
-
 import json
 from bisect import insort
 from collections import Counter, defaultdict

@@ -1,14 +1,12 @@
 """The store as a process sees it: through a network in which a plan says what becomes of a call."""
 
-from __future__ import annotations
-
 import json
 import zlib
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from attrs import define, field
 
@@ -35,8 +33,6 @@ GIVES_UP_AFTER = 10.0
 """Seconds after which a sender waits no longer."""
 
 GARBLED = (b"", b"\xff", b"[]", b'{"at": NaN, "cover": 5}', b'{"at": 1, "cover": 1e999}')
-
-T = TypeVar("T")
 
 
 @define
@@ -185,7 +181,7 @@ class SimStore(BucketStore):
 
     # --- the network
 
-    def _call(self, op: str, key: str, act: Callable[[], T], *, is_write: bool = False) -> T:
+    def _call[T](self, op: str, key: str, act: Callable[[], T], *, is_write: bool = False) -> T:
         self.process.check_alive()
         if key.startswith((JOURNAL, START_KEY)):
             return self._call_journal(op, key, Call(act, is_write))

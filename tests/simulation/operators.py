@@ -1,7 +1,5 @@
 """Commands on whole sequences, and the rules `bulk`, `resubmit`, `reads` and `takeover`."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from datetime import timedelta
 

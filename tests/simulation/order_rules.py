@@ -1,7 +1,5 @@
 """The rules of order keys, judged from the tasks' inputs and from the order of the writes."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Sequence
 from datetime import datetime

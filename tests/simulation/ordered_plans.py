@@ -1,7 +1,5 @@
 """Plans whose tasks have order keys. Their batches are tiny, so that a key soon has many."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from random import Random
 from typing import Any

@@ -4,8 +4,6 @@
 `recovery`: that time ends, however many heartbeats are late.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from datetime import datetime, timedelta

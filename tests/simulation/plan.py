@@ -1,7 +1,5 @@
 """What is to happen in a run: who is there, what they do, and what goes wrong. A seed makes one."""
 
-from __future__ import annotations
-
 import json
 import math
 import random

@@ -1,7 +1,5 @@
 """Plans that mix all reasons for a task to wait, for the rules of progress and order."""
 
-from __future__ import annotations
-
 from random import Random
 from string import ascii_letters
 

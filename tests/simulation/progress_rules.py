@@ -4,8 +4,6 @@ The model knows nothing of the scheduler. For each thing that can hold a task ba
 time until which it did. Times are seconds since the start of the run.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Plans whose workers poll and sweep rarely, so that a missed signal shows."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from random import Random
 

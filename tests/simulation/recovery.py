@@ -1,7 +1,5 @@
 """The rule `crash`, and plans with overdue backlogs or with workers that are replaced."""
 
-from __future__ import annotations
-
 import json
 from datetime import timedelta
 from random import Random

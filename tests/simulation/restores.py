@@ -5,8 +5,6 @@ task's input is its place among all submits. A key's tasks must run in the order
 and a restore that appends tasks must keep their order.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable
 from contextlib import suppress

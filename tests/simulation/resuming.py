@@ -1,7 +1,5 @@
 """Plans in which handlers report progress and resume, and the rule `resume`."""
 
-from __future__ import annotations
-
 import json
 from random import Random
 

@@ -1,7 +1,5 @@
 """The seeds that tests remember, and how to renew them when a change has shifted the runs."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Iterable, Iterator

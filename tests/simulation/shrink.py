@@ -1,7 +1,5 @@
 """From a plan that breaks a guarantee to the smallest plan found that breaks it too."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from tests.simulation.plan import Plan

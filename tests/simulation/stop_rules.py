@@ -1,7 +1,5 @@
 """The rule `stop`: a worker that stops within its grace period leaves no hook and no thread."""
 
-from __future__ import annotations
-
 from attrs import define
 
 from buquet import Queue, Task, Worker

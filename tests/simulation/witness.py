@@ -3,8 +3,6 @@
 Codes such as G4 refer to the numbered guarantees in docs/guarantees.md.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re

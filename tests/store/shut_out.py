@@ -1,7 +1,5 @@
 """A folder into which the user who runs the tests may not look, also where that is root."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext

@@ -1,7 +1,5 @@
 """A test that gives up root passes alone, wherever the checkout lies."""
 
-from __future__ import annotations
-
 import sys
 from importlib import import_module
 from pathlib import Path

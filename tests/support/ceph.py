@@ -1,7 +1,5 @@
 """Debian's Ceph on loopback: one monitor, one disk in memory, and the S3 gateway."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

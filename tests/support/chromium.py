@@ -1,7 +1,5 @@
 """Chromium without a screen, used as people use it. It is driven by WebDriver, as W3C has it."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

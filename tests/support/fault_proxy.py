@@ -4,8 +4,6 @@ Whether a request meets with a fault is drawn from a seeded source. What threads
 order of their own, so two runs of a seed are alike, and not the same.
 """
 
-from __future__ import annotations
-
 import random
 import socket
 import threading

@@ -1,7 +1,5 @@
 """What many tests need: a world of a fake clock, a store in memory and queues on it."""
 
-from __future__ import annotations
-
 import gc
 import math
 import random

@@ -1,7 +1,5 @@
 """Fills a store with very many tasks quickly, by writing their objects directly."""
 
-from __future__ import annotations
-
 import random
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping

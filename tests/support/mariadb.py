@@ -1,7 +1,5 @@
 """A real MariaDB server for the site."""
 
-from __future__ import annotations
-
 import getpass
 import os
 import shutil

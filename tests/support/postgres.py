@@ -1,7 +1,5 @@
 """Real PostgreSQL and PgBouncer servers on loopback."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import shutil

@@ -1,7 +1,5 @@
 """Worker processes, and what they have noted on disk."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

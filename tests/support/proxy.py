@@ -1,7 +1,5 @@
 """A proxy in front of an S3 server, which cuts connections before or after a request is served."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from functools import partial

@@ -1,7 +1,5 @@
 """The S3 servers that the tests run against, and what is needed to use one from anywhere."""
 
-from __future__ import annotations
-
 import io
 import logging
 import os
@@ -78,7 +76,7 @@ class S3Server:
                 client.create_bucket(Bucket=self.bucket)
             for _ in range(2):  # a new SeaweedFS takes one body, and then warms up for 15 seconds
                 client.put_object(Bucket=self.bucket, Key="ready", Body=b"yes")
-        except (BotoCoreError, ClientError):
+        except BotoCoreError, ClientError:
             return False
         finally:
             client.close()

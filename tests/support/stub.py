@@ -1,7 +1,5 @@
 """Answers in the place of a server, through an event that botocore itself offers."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Collection, Iterator, Sequence
 from email.utils import format_datetime

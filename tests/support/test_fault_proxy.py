@@ -1,7 +1,5 @@
 """The faulty network does what its faults say, and counts only those that had their effect."""
 
-from __future__ import annotations
-
 import socket
 import time
 from base64 import b64encode

@@ -1,7 +1,5 @@
 """Proxies that give a correct S3 server the habits of other stores."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Iterator

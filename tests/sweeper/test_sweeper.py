@@ -3,8 +3,6 @@
 These tests check guarantees 6 and 7 in docs/guarantees.md.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections import Counter

@@ -1,7 +1,5 @@
 """What buquet offers to the tests of its users."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """What an application looks like to a type checker. It is checked, and run."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 from buquet import Registry, Task, TaskContext, TaskFunction, Worker, connect

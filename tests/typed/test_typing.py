@@ -1,7 +1,5 @@
 """The public API as a type checker sees it."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

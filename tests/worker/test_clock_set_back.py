@@ -1,7 +1,5 @@
 """A machine's clock that was ahead and is put right: nobody goes deaf for as long as it was off."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 import pytest

@@ -3,8 +3,6 @@
 These tests check guarantees 5 and 6 in docs/guarantees.md.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from datetime import datetime, timedelta
 from typing import Any

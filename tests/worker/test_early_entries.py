@@ -1,7 +1,5 @@
 """Entries that a worker meets before their batches: a submit writes one after the other."""
 
-from __future__ import annotations
-
 import threading
 
 from buquet import Worker

@@ -1,7 +1,5 @@
 """What somebody else has put into the bucket ends no worker, no sweep and no list."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

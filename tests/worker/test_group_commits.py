@@ -1,7 +1,5 @@
 """Where a store makes commits together, lone short tasks are claimed and ended together."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

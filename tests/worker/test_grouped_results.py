@@ -1,7 +1,5 @@
 """Results of short tasks are written together, and none waits long for others."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from datetime import timedelta

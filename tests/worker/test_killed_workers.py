@@ -3,8 +3,6 @@
 These tests check guarantee 2 in docs/guarantees.md.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 from collections import Counter

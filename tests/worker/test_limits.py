@@ -1,13 +1,11 @@
 """Limits of a type, and what becomes of tasks that were with a dying worker."""
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import timedelta
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 from attrs import evolve
@@ -29,8 +27,6 @@ from buquet.testing import FakeClock, FaultyStore
 from buquet.worker.jobs import Claim
 from buquet.worker.scheduler.limits.usage import LocalLimit
 from tests.support.helpers import World, wait_until, work
-
-T = TypeVar("T")
 
 
 def test_a_rate_lets_a_burst_start_at_once_and_then_one_after_another() -> None:
@@ -397,7 +393,7 @@ class TimedLists(FaultyStore):
         super().__init__(store)
         self.at: list[float] = []
 
-    def _call(self, op: str, key: str, act: Callable[[], T]) -> T:
+    def _call[T](self, op: str, key: str, act: Callable[[], T]) -> T:
         if (op, key) == ("list", READY):
             self.at.append(self.clock.monotonic())
         return super()._call(op, key, act)

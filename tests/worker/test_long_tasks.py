@@ -1,7 +1,5 @@
 """Tasks that run for long: what they cost, how they are told, and that they lie in nobody's way."""
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """What surrounds attempts, and what is called at their turning points."""
 
-from __future__ import annotations
-
 import logging
 import re
 import threading

@@ -1,7 +1,5 @@
 """Whatever is raised around an attempt, its task does not stay running."""
 
-from __future__ import annotations
-
 import contextvars
 import gc
 import logging

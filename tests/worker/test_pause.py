@@ -1,7 +1,5 @@
 """Pausing a queue: no task begins until somebody resumes it."""
 
-from __future__ import annotations
-
 import json
 import threading
 from datetime import timedelta

@@ -3,8 +3,6 @@
 These tests check guarantee 7 in docs/guarantees.md.
 """
 
-from __future__ import annotations
-
 import tracemalloc
 from collections import Counter
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """What a handler reports of its progress, and who gets to know it."""
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A store that answers reads and refuses what a worker writes, for now or for good."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from typing import Any

@@ -1,7 +1,5 @@
 """Handlers and hooks that would never run are refused where they are written."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import AsyncIterator, Callable, Iterator
 from datetime import timedelta

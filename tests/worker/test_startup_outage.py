@@ -1,7 +1,5 @@
 """A store that is away when a worker starts: waited for, but not for ever, and not in vain."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor

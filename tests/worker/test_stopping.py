@@ -1,7 +1,5 @@
 """A worker that stops leaves nothing behind that is still claimed."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,14 +1,12 @@
 """A store that is away, or that refuses one batch: what a worker does meanwhile, and after that."""
 
-from __future__ import annotations
-
 import math
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from datetime import timedelta
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 from unittest import mock
 
 import pytest
@@ -35,8 +33,6 @@ from tests.support.helpers import World, wait_until
 LOOPS = 3
 """The threads of a worker that wait for a time: poller, heartbeat, watchdog."""
 
-T = TypeVar("T")
-
 
 class AilingStore(FaultyStore):
     """A store that asks `before` with each call: what is raised there is its answer."""
@@ -45,7 +41,7 @@ class AilingStore(FaultyStore):
         super().__init__(world.store)
         self.before: Callable[[Call], object] = well
 
-    def _call(self, op: str, key: str, act: Callable[[], T]) -> T:
+    def _call[T](self, op: str, key: str, act: Callable[[], T]) -> T:
         self.before(Call(op, key))
         return super()._call(op, key, act)
 

@@ -1,12 +1,10 @@
 """A thread of the worker that dies ends the run, and its error comes out of it."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable
 from datetime import timedelta
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 from attrs import evolve
@@ -15,8 +13,6 @@ from buquet import Queue, TaskStatus, Worker
 from buquet.store import MemoryStore
 from buquet.testing import FakeClock, FaultyStore
 from tests.support.helpers import wait_until
-
-T = TypeVar("T")
 
 
 class Broken(BaseException):
@@ -41,7 +37,7 @@ class BreakingStore(FaultyStore):
         super().__init__(MemoryStore())
         self._thread = thread
 
-    def _call(self, op: str, key: str, act: Callable[[], T]) -> T:
+    def _call[T](self, op: str, key: str, act: Callable[[], T]) -> T:
         if threading.current_thread().name.startswith(self._thread):
             raise Broken
         return super()._call(op, key, act)

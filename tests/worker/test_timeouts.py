@@ -1,7 +1,5 @@
 """Attempts that run for too long, threads that do not react, and a worker that is told to stop."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """When the thread that enforces timeouts is woken."""
 
-from __future__ import annotations
-
 import threading
 
 from buquet import Queue

@@ -1,7 +1,5 @@
 """How attempts end, and that nothing a handler does harms its worker."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -1,7 +1,5 @@
 """The commands that change tasks: run-now, cancel, expire, replay, resubmit and archive."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from datetime import timedelta

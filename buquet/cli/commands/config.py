@@ -1,7 +1,5 @@
 """The commands `config show` and `config path`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The command `copy`, which moves, backs up and restores a queue."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 from contextlib import AbstractContextManager

@@ -1,7 +1,5 @@
 """The command `dashboard`, which shows a queue in the browser."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import socket
@@ -30,6 +28,7 @@ from buquet.process.exits import DONE
 from buquet.process.stopping import stop_on_signal
 from buquet.store.names import url_of
 from buquet.system import CAN_REUSE_ADDRESS
+lazy from buquet.dashboard import Dashboard
 
 STORE_TIMEOUT_SECONDS = 5.0
 """How long a page waits for the store."""
@@ -92,8 +91,6 @@ def dashboard(
 
     Example: buquet dashboard --read-only
     """
-    from buquet.dashboard import Dashboard  # noqa: PLC0415 -- other commands need not wait for it
-
     token = os.environ.get("BUQUET_DASHBOARD_TOKEN") or secrets.token_urlsafe(16)
     with _open_queues(session, urls or []) as queues:
         app = Dashboard(queues, token=token, read_only=read_only, is_local=_is_loopback(host))

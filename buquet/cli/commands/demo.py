@@ -1,7 +1,5 @@
 """The demo: a queue in a temporary file, a worker, and tasks that end in every possible way."""
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

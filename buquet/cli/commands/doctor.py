@@ -1,7 +1,5 @@
 """The command `doctor`, which checks a queue and its store for problems."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from datetime import datetime, timedelta

@@ -1,7 +1,5 @@
 """The commands that free space: `prune` and `compact`."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """The command `report`."""
 
-from __future__ import annotations
-
 from textwrap import fill
 
 import typer

@@ -1,7 +1,5 @@
 """The commands `schedule …`: list, show, add, enable, disable, trigger, delete and sync."""
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta
 from itertools import islice
 from typing import Annotated, Any

@@ -1,7 +1,5 @@
 """The commands `sweep`, which sweeps a queue once, and `sweeper`, which sweeps repeatedly."""
 
-from __future__ import annotations
-
 import logging
 from contextlib import nullcontext
 from datetime import timedelta
@@ -23,6 +21,7 @@ from buquet.process.service import LOOPBACK
 from buquet.process.stopping import stop_on_signal, stop_sweep_on_signal
 from buquet.sweeper.sweeper import sweeper_for_command
 from buquet.worker.settings import DEFAULT_GRACE
+lazy from buquet.process import exporter
 
 logger = logging.getLogger(__name__)
 
@@ -89,8 +88,6 @@ def sweeper(
 
     Example: buquet sweeper --interval 5m
     """
-    from buquet.process import exporter  # noqa: PLC0415 -- `sweep` starts faster without Prometheus
-
     span = timedelta(seconds=60) if interval is None else interval
     if span < timedelta(seconds=1):
         raise typer.BadParameter("--interval must be at least one second")

@@ -1,7 +1,5 @@
 """The commands that read tasks: status, history, wait and list."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """The command `worker`, which runs tasks in this process or in several that it supervises."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from pathlib import Path
 from typing import Annotated, cast

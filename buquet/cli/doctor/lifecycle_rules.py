@@ -1,7 +1,5 @@
 """Checks how a bucket's lifecycle rules affect a queue."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """The checks of `doctor` that name the task types whose service hangs or fails."""
 
-from __future__ import annotations
-
 import shlex
 from collections import Counter
 from collections.abc import Collection, Iterator

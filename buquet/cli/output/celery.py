@@ -1,7 +1,5 @@
 """Prints a Celery app's groups, chords and unsent steps."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from rich.text import Text

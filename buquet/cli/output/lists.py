@@ -1,7 +1,5 @@
 """Prints lists of tasks as a table, as tab-separated fields, or as JSON."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import datetime
 from enum import StrEnum

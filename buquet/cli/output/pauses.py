@@ -1,7 +1,5 @@
 """Says what is paused, and until when."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from datetime import datetime
 

@@ -1,11 +1,9 @@
 """Prints one task with its history and dependencies, and lays out tables for a terminal."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import datetime
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from attrs import frozen
 from rich.cells import cell_len, set_cell_size
@@ -13,6 +11,7 @@ from rich.measure import Measurement
 from rich.segment import Segment
 from rich.table import Table
 from rich.text import Text
+lazy from rich.console import Console, ConsoleOptions, RenderResult
 
 from buquet.cli.output import show
 from buquet.client.query.tree import Node
@@ -22,9 +21,6 @@ from buquet.core.model import Revision, Task, TaskStatus
 from buquet.core.records import Progress
 from buquet.core.texts import absolute, clean, payload, relative, when
 from buquet.core.times import format_duration
-
-if TYPE_CHECKING:
-    from rich.console import Console, ConsoleOptions, RenderResult
 
 _TIME_FIELDS = (
     "created_at",

@@ -1,7 +1,5 @@
 """The table of bulk actions, which `Queue`, the command line and the dashboard share."""
 
-from __future__ import annotations
-
 from bisect import insort
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """Replays tasks in dependency order, and optionally replays their dependents too."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Sequence
 
 from attrs import define, evolve

@@ -1,7 +1,5 @@
 """Changes many tasks, with one write per batch, and several batches in parallel."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from graphlib import CycleError, TopologicalSorter

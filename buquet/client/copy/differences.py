@@ -1,7 +1,5 @@
 """`Differences`: finds the objects in which two queues may differ, from their listings alone."""
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Iterator
 from datetime import datetime

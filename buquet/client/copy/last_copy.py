@@ -1,7 +1,5 @@
 """Reads and writes a queue's record of the last copy into it."""
 
-from __future__ import annotations
-
 import logging
 from functools import partial
 

@@ -4,8 +4,6 @@ The two sequences can't be joined: their batches share ids, and the target's tas
 none of the source's batches is copied, and its unfinished tasks are appended as new tasks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import datetime
 

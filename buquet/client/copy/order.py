@@ -5,8 +5,6 @@ hold batches of another sequence under the same key. Ordered tasks wait only for
 batch, and submits look only at the last one, so two mixed sequences would run side by side.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable
 from contextlib import suppress

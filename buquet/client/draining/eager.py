@@ -1,7 +1,5 @@
 """Eager mode, for tests: `submit` runs tasks at once, skips delays, and raises their errors."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import count
 from typing import NamedTuple, Protocol

@@ -5,8 +5,6 @@ the task belongs to. A submit inside the loop only adds to its work. `ImmediateM
 for a submit.
 """
 
-from __future__ import annotations
-
 import atexit
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Selects tasks by the exact values of their arguments."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 

@@ -1,7 +1,6 @@
 """Limits the requests of a task list or a count."""
 
-from __future__ import annotations
-
+import builtins
 import math
 import threading
 from collections.abc import Iterator
@@ -30,7 +29,7 @@ class MeteredStore(StoreProxy):
         self._count_request()
         return self._store.get(key, unless=unless)
 
-    def list(self, prefix: str, *, after: str = "", limit: int = PAGE) -> list[Listed]:
+    def list(self, prefix: str, *, after: str = "", limit: int = PAGE) -> builtins.list[Listed]:
         """List keys, as `Store.list` does."""
         self._count_request()
         return self._store.list(prefix, after=after, limit=limit)

@@ -1,7 +1,5 @@
 """Lists keys, and turns them into the batches that a task list may have to read."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator
 from datetime import datetime, timedelta
 from functools import cached_property

@@ -4,8 +4,6 @@ A call that was sent is found by its key. A group, or a step that hasn't been se
 of its own, so it takes a search for the tasks that mention it.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence

@@ -1,12 +1,9 @@
 """Finds the batches that have changed since the last poll, for `tail`."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import datetime, timedelta
 from itertools import chain, takewhile
-from typing import TypeVar
 
 from attrs import Factory, define, field
 
@@ -21,7 +18,6 @@ from buquet.store import PAGE, Listed, walk
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 PROBES_PER_POLL = 4
 """How many unfinished batches a poll reads to notice claims. Each read delays the next poll."""
@@ -62,7 +58,7 @@ class BatchChanges:
         found.update(self._paced(self._written(entries, earliest)))
         return sorted(found, key=found.__getitem__)
 
-    def _paced(self, items: Iterable[T]) -> Iterator[T]:
+    def _paced[T](self, items: Iterable[T]) -> Iterator[T]:
         return takewhile(lambda _: not self._pause(), items)
 
     def _written(

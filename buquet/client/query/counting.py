@@ -1,7 +1,5 @@
 """The steps of a count that several kinds of store share: reading, sampling and estimating."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from datetime import datetime, timedelta

@@ -1,7 +1,5 @@
 """Reads typed headers and the filter `with_headers`, which must not match every task."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

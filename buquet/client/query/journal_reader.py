@@ -1,7 +1,5 @@
 """Reads the journal for a list, and tells how far back it can be relied on."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable, Iterator
 from datetime import datetime

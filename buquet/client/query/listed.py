@@ -4,8 +4,6 @@ Batch keys are not sorted by time. So a list reads the index, then any journal w
 and useful, and walks all keys only if the caller reads past those.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections.abc import Collection, Iterable, Iterator

@@ -1,19 +1,13 @@
 """Reads objects in parallel: all at once, or for a list in rounds that grow as it is read."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import TypeVar
 
 from attrs import define, field
 
 from buquet.concurrency.fan_out import DEFAULT_THREADS, act_on_each
 from buquet.store import MemoryStore, Store
 from buquet.store.base import LocalSqlStore, Stored, StoreProxy
-
-T = TypeVar("T")
-R = TypeVar("R")
 
 READS_PER_READ_AHEAD = 8
 """A round takes one more batch for every so many that were read before it. So a list that is
@@ -32,7 +26,7 @@ def reading_threads(store: Store) -> int:
     return 1 if isinstance(store, LocalSqlStore | MemoryStore) else DEFAULT_THREADS
 
 
-def read_each(
+def read_each[T, R](
     store: Store, read: Callable[[T], R], items: Iterable[T], key: Callable[[T], object] = id
 ) -> Iterator[R]:
     """Read all items in parallel, and yield the results in order. Those with one `key` take turns.
@@ -61,7 +55,7 @@ class ReadAhead:
         wanted = min(1 + self._done // READS_PER_READ_AHEAD, self._threads * MAX_READS_PER_THREAD)
         return int(max(min(wanted, self._requests_left() / REQUESTS_PER_READ), 1))
 
-    def read(
+    def read[T, R](
         self, read: Callable[[T], R], items: Sequence[T], key: Callable[[T], object] = id
     ) -> list[R]:
         """Run a round, and return its results in order. Items with the same `key` take turns."""

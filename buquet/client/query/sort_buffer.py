@@ -1,7 +1,5 @@
 """Puts the tasks of a list in order, although their batches are only roughly in order."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from datetime import datetime, timedelta
 from heapq import heappop, heappush

@@ -1,7 +1,5 @@
 """Suggests other spellings for filters that have matched no task. It reads no tasks for that."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Collection, Iterable

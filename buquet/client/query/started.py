@@ -3,8 +3,6 @@
 A claim or a result leaves its batch's entry as it is, so only a read shows such a change.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterable
 from datetime import datetime, timedelta

@@ -1,7 +1,5 @@
 """Builds the tree of a task's dependencies and their progress, with a limited number of reads."""
 
-from __future__ import annotations
-
 from functools import cache, partial
 from itertools import islice
 

@@ -1,7 +1,5 @@
 """The words by which a database can skip the batches that don't match a selection."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

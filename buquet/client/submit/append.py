@@ -10,8 +10,6 @@ look. Each therefore has an empty batch of its own, whose marks name the batches
 later writes need no mark, since they can only follow its first.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from datetime import datetime
 

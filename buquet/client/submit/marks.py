@@ -1,7 +1,5 @@
 """Marks dependencies before their dependents are stored, so that none is pruned meanwhile."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable
 from datetime import datetime

@@ -5,8 +5,6 @@ The stored tasks don't show the order of submit. A fake clock gives many submits
 this process has made to it.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections import OrderedDict
 from collections.abc import Mapping, Sequence

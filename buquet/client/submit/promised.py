@@ -5,8 +5,6 @@ and any other try creates the batch's object instead, on the condition that ther
 both succeed, the object counts, and the first entry is stale.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Sequence
 from datetime import datetime, timedelta

@@ -1,7 +1,5 @@
 """Warns of a loop of single submits to a bucket, each of which waits for its own request."""
 
-from __future__ import annotations
-
 import logging
 from contextvars import ContextVar
 from itertools import count

@@ -1,7 +1,5 @@
 """Stores many unique tasks in one commit. Each has its own batch, so each would need a write."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -1,12 +1,10 @@
 """The attempt that this thread is running, which collects what Celery reports about it."""
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from collections.abc import Callable
 from contextvars import ContextVar
-from typing import Any, TypeVar
+from typing import Any
 
 from attrs import define, field
 
@@ -16,8 +14,6 @@ from buquet.events.hooks import has_caller
 from buquet.worker import TaskContext
 
 logger = logging.getLogger(__name__)
-
-_Result = TypeVar("_Result")
 
 
 @define
@@ -47,7 +43,7 @@ def current_attempt(app: Any) -> Attempt | None:
     return attempt if attempt and attempt.app is app else None
 
 
-def waiting_out_outages(app: Any, request: Callable[[], _Result]) -> _Result:
+def waiting_out_outages[R](app: Any, request: Callable[[], R]) -> R:
     """Call a function that uses the store. In a worker, repeat it until the store answers.
 
     Celery sends the next step of a chain after the task has done its work. It would treat the

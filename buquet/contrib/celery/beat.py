@@ -1,7 +1,5 @@
 """Connects an app's `beat_schedule` to its workers, to `celery beat` and to `buquet schedule`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from contextvars import copy_context

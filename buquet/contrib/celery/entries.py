@@ -1,7 +1,5 @@
 """Reads an app's `beat_schedule`, and describes its entries as the schedules that lists show."""
 
-from __future__ import annotations
-
 import logging
 from datetime import timedelta
 from typing import Any

@@ -1,7 +1,5 @@
 """Tells Celery about tasks that buquet has ended: by a deadline, a cancel, a timeout or a kill."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Feeds Celery's worker from the queue, through a buquet worker in its main process."""
 
-from __future__ import annotations
-
 import gc
 import logging
 import signal

@@ -1,7 +1,5 @@
 """Decides what the command line and the dashboard show of a call that is secret, or isn't JSON."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from celery.utils.saferepr import saferepr

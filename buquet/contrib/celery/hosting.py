@@ -1,7 +1,5 @@
 """Starts Celery's worker for `buquet worker` and `Worker.run`, and translates their settings."""
 
-from __future__ import annotations
-
 import logging
 import os
 import threading

@@ -1,7 +1,5 @@
 """Moves an unchanged app to buquet."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cache
 from typing import Any

@@ -1,7 +1,5 @@
 """Lets the parts of a group share writes. Celery sends them one by one."""
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence

@@ -4,8 +4,6 @@ The arguments of `pool.apply_async` and the result of Celery's tracer aren't pub
 module knows them.
 """
 
-from __future__ import annotations
-
 import os
 import pickle
 import signal
@@ -240,7 +238,7 @@ def _run_call(call: _Call, trace: Callable[..., _Traced], arguments: Any) -> _Re
     delivery = in_flight[call.number]
     try:
         return _trace(delivery.attempt, trace, arguments, host.middleware)
-    except (WorkerShutdown, WorkerTerminate):  # the pool calls no callback after these
+    except WorkerShutdown, WorkerTerminate:  # the pool calls no callback after these
         delivery.abandon()
         raise
 

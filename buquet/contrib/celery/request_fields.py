@@ -1,7 +1,5 @@
 """Reads a stored call as the fields of Celery's `self.request`."""
 
-from __future__ import annotations
-
 import socket
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Prunes an app's finished calls after `result_expires`, and leaves all other tasks alone."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress

@@ -1,7 +1,5 @@
 """Finds the named queue and the options of a call, from Celery's routes and task options."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from typing import Any

@@ -1,7 +1,5 @@
 """What a worker does besides running calls: its background work, and its warning at startup."""
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Callable, Collection, Iterator

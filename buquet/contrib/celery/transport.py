@@ -1,7 +1,5 @@
 """Stands in for the broker, so that Celery's consumer runs, and nothing connects to one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import cached_property, partial
 from typing import Any, NoReturn

@@ -5,8 +5,6 @@ and the outermost block inside it stands for a transaction: releasing its savepo
 Django has no hook for that, so in tests this wraps the connection's `savepoint_commit`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

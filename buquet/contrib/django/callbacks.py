@@ -8,8 +8,6 @@ That takes a look at `connection.run_on_commit` and `connection.savepoint_ids`, 
 not document. Without them, each callback stores just its own call.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Sequence
 from contextlib import suppress

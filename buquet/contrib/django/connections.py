@@ -1,7 +1,5 @@
 """Manages the database connections of the threads that run tasks and hooks."""
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

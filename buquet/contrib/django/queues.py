@@ -1,7 +1,5 @@
 """The queues of this process: one for each store, however many threads and backends use it."""
 
-from __future__ import annotations
-
 import os
 import sys
 import threading
@@ -164,19 +162,8 @@ def _connect_once(options: Mapping[str, Any]) -> Queue:
 
 
 def configured_backends() -> dict[str, Mapping[str, Any]]:
-    """Return the settings of each backend in `TASKS`, by alias.
-
-    Values without a `BACKEND` are skipped: before Django 6, a site may use a setting named `TASKS`
-    for something else.
-    """
-    given = getattr(settings, "TASKS", None)
-    if not isinstance(given, Mapping):
-        return {}
-    return {
-        alias: entry
-        for alias, entry in given.items()
-        if isinstance(entry, Mapping) and "BACKEND" in entry
-    }
+    """Return the settings of each backend in `TASKS`, by alias."""
+    return settings.TASKS  # type: ignore[no-any-return]  # Django has no types
 
 
 @cache

@@ -4,8 +4,6 @@ A Django task is stored under a type that names its queue: `django:default`. So 
 queue names by serving some types. The path of the function is in the input.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import fields
@@ -14,11 +12,13 @@ from typing import Any
 
 from django.conf import settings
 from django.core.exceptions import SuspiciousOperation
+from django.tasks import Task, TaskResult, TaskResultStatus
+from django.tasks.base import TaskError
 from django.utils import timezone
 from django.utils.module_loading import import_string
 
 from buquet.client.deferred import undecided_error
-from buquet.contrib.django.compat import TASK_CLASSES, Task, TaskError, TaskResult, TaskResultStatus
+from buquet.contrib.django.compat import TASK_CLASSES
 from buquet.contrib.django.loading import load_site
 from buquet.core.calls import DJANGO_PREFIX, is_django_call
 from buquet.core.model import Task as StoredTask
@@ -67,7 +67,7 @@ def find_task(path: str) -> Task:
     """
     try:
         return _import_task(path)
-    except (ImportError, SuspiciousOperation):
+    except ImportError, SuspiciousOperation:
         if path not in _paths_by_alias:
             load_site()  # a web process may not have imported the new name
         if path not in _paths_by_alias:

@@ -3,8 +3,6 @@
 Those list the `repr` of each setting, and hide only the settings whose names look secret.
 """
 
-from __future__ import annotations
-
 from django.conf import settings
 
 from buquet.contrib.django.queues import configured_backends

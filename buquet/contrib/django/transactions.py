@@ -4,8 +4,6 @@ Each call is saved in the outbox, and stored after the commit. Where there can b
 call waits in memory instead.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress

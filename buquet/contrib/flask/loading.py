@@ -4,8 +4,6 @@ A site's own command may have options, such as `--config`. A child gets their va
 parse them again, since that would repeat their prompts and callbacks.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import os

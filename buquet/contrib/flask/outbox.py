@@ -1,7 +1,5 @@
 """Finds a Flask app's outbox table for its workers and commands, which have no session at hand."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from typing import Any

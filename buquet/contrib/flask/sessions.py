@@ -1,7 +1,5 @@
 """Keeps a Flask app's tasks apart from the sessions of SQLAlchemy that their callers have."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Container, Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress

@@ -4,8 +4,6 @@ A view may never commit again after a call. So when the work of an application c
 the calls that still wait, and don't need a commit, are stored.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from typing import Any

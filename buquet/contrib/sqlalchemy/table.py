@@ -2,26 +2,23 @@
 
 # ruff: noqa: D102 -- `Table` documents its methods
 
-from __future__ import annotations
-
 import operator
 import re
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from datetime import datetime
-from typing import Any, TypeVar
+from typing import Any
 
 import sqlalchemy as sa
 from sqlalchemy.engine import Connection, Engine
 from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 from sqlalchemy.pool import SingletonThreadPool, StaticPool
+lazy from sqlalchemy.dialects.mysql import LONGTEXT
 
 from buquet.client import hints
 from buquet.clock import EPOCH, SystemClock
 from buquet.errors import ConfigurationError
 from buquet.outbox.table import TABLE_NAME, Condition, Table
-
-T = TypeVar("T")
 
 ContextFactory = Callable[[], AbstractContextManager[object]]
 
@@ -48,8 +45,6 @@ class MissingOutboxTable(ConfigurationError):
 
 def declare_table(metadata: sa.MetaData) -> sa.Table:
     """Add the outbox table to `metadata`, unless it has it. `Row` describes the columns."""
-    from sqlalchemy.dialects.mysql import LONGTEXT  # noqa: PLC0415 -- slow, and only needed here
-
     # MariaDB's TEXT holds only 64 kB, and its default character set may be Latin-1.
     long_text = LONGTEXT(charset="utf8mb4")
     text = sa.Text().with_variant(long_text, "mysql").with_variant(long_text, "mariadb")
@@ -159,7 +154,7 @@ class SqlAlchemyTable(Table):
     def _change(self, statement: Any) -> bool:
         return self._run(lambda connection: bool(connection.execute(statement).rowcount))
 
-    def _run(self, query: Callable[[Connection], T]) -> T:
+    def _run[T](self, query: Callable[[Connection], T]) -> T:
         # Leaving the context calls the app's teardown functions, which might close the session
         # of a running task. So only an app whose listeners need the context gets it.
         if not self._needs_context:

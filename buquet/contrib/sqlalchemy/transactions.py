@@ -1,7 +1,5 @@
 """Keeps the calls that wait for a session's transaction, and stores them when it commits."""
 
-from __future__ import annotations
-
 import re
 import sys
 import threading

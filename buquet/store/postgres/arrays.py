@@ -1,7 +1,5 @@
 """Encodes arrays in PostgreSQL's binary format, so that one parameter can carry many values."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """Connects in threads, since `connect_timeout` is coarse and doesn't cover DNS lookups."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Mapping
 from contextlib import suppress

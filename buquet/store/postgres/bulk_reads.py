@@ -1,7 +1,5 @@
 """Reads or searches many rows with one statement."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from datetime import UTC, datetime
 

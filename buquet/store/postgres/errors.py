@@ -1,7 +1,5 @@
 """Translates the errors of PostgreSQL and libpq."""
 
-from __future__ import annotations
-
 import re
 
 from buquet.errors import (

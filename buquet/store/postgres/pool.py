@@ -4,21 +4,17 @@ psycopg_pool doesn't suit, because it reconnects in the background, with growing
 password would look like a timeout, and workers would stay idle for a while after an outage.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakValueDictionary
 
 from buquet.store.heartbeats import is_heartbeat
 from buquet.store.postgres.attempt import Attempt
 from buquet.store.postgres.connection import Connection
 from buquet.store.postgres.errors import READ_ONLY, RolledBack
-
-T = TypeVar("T")
 
 MAX_IDLE_SECONDS = 60
 """Firewalls silently drop idle connections, so a request on an older one might hang."""
@@ -40,7 +36,7 @@ class _Lender:
         self._line: list[threading.Lock] = []
         """A lock for each request to wait on. The first `size` requests may use a connection."""
 
-    def lend(self, use: Callable[[Connection], T], timeout: float, now: float) -> T:
+    def lend[T](self, use: Callable[[Connection], T], timeout: float, now: float) -> T:
         # Not a context manager, whose `__exit__` could be interrupted before its first line.
         turn = threading.Lock()
         turn.acquire()
@@ -70,7 +66,7 @@ class _Lender:
                 with suppress(RuntimeError):  # another thread has just released it
                     admitted.release()
 
-    def _use_connection(self, use: Callable[[Connection], T], timeout: float, now: float) -> T:
+    def _use_connection[T](self, use: Callable[[Connection], T], timeout: float, now: float) -> T:
         attempt = self._take_idle(now) or Attempt(self._parameters)
         attempt.used_at = now
         try:
@@ -125,7 +121,7 @@ class Pool:
         self._for_others = _Lender(parameters, size - 1)
         self._for_others.spare = threading.Lock()  # until heartbeats need their connection
 
-    def lend(self, use: Callable[[Connection], T], timeout: float, now: float) -> T:
+    def lend[T](self, use: Callable[[Connection], T], timeout: float, now: float) -> T:
         """Call `use` with a connection. Wait `timeout` seconds for a turn, and again to connect."""
         if not is_heartbeat():
             return self._for_others.lend(use, timeout, now)

@@ -1,7 +1,5 @@
 """Tells a failover from a server that stays read-only, as some do when their disk is full."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

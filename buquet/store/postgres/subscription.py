@@ -1,7 +1,5 @@
 """Listens on the heartbeats' connection, which they replace if it dies silently."""
 
-from __future__ import annotations
-
 import logging
 import selectors
 import socket

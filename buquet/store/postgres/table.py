@@ -4,8 +4,6 @@ A new table avoids `public`, which some hosts publish as a REST API, and in whic
 drop unknown tables. `OWN_SCHEMA` takes its place: it is searched wherever `public` is.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from buquet.errors import StoreMisconfigured

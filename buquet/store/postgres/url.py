@@ -1,7 +1,5 @@
 """Splits a URL into buquet's own parameters and those for libpq."""
 
-from __future__ import annotations
-
 import re
 from typing import Any, NamedTuple
 from urllib.parse import unquote

@@ -1,7 +1,5 @@
 """The statements that write objects. Each returns the keys that it has written."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from operator import attrgetter
 

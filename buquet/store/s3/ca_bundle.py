@@ -5,8 +5,6 @@ new connection. That takes many times the CPU time of a request. Servers close i
 within seconds, so a quiet app would pay for it on nearly every submit.
 """
 
-from __future__ import annotations
-
 import threading
 from contextlib import suppress
 from pathlib import Path

@@ -3,8 +3,6 @@
 boto3 is imported on first use, since that takes half a second.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import threading
@@ -19,6 +17,9 @@ from typing import Any, cast
 from weakref import finalize
 
 from attrs import define, field
+lazy from botocore import httpsession
+lazy from botocore.config import Config
+lazy from botocore.exceptions import ClientError
 
 from buquet.clock import Clock, StoreClock
 from buquet.concurrency.hosts import use_patched_ssl_in
@@ -146,9 +147,6 @@ class S3Client:
         return float(max(READ_TIMEOUT_SECONDS, *(each or math.inf for each in given)))
 
     def _create(self, timeout: float | None) -> Any:
-        from botocore import httpsession
-        from botocore.config import Config
-
         use_patched_ssl_in(httpsession)
         if not self._clients:  # not the default session: it is the caller's, and not thread-safe
             self._session = self._user_session or new_session()
@@ -289,8 +287,6 @@ class RequestHooks:
 
         If botocore must not retry a failure, this raises the error, which ends the boto3 call.
         """
-        from botocore.exceptions import ClientError
-
         if event["response"] is None:
             if self._stops_retries:
                 raise event["caught_exception"]
@@ -336,7 +332,7 @@ def _parse_date(text: str) -> datetime | None:
     try:
         date = parsedate_to_datetime(text)
         return date.astimezone(UTC) if date.tzinfo else None  # without a zone, it was cut short
-    except (ValueError, OverflowError):  # an odd date tells nothing
+    except ValueError, OverflowError:  # an odd date tells nothing
         return None
 
 

@@ -4,8 +4,6 @@ Any exception can be translated, since boto3 passes on whatever its credential p
 raise, such as a `FileNotFoundError` or a `ValueError`.
 """
 
-from __future__ import annotations
-
 import re
 from enum import Enum
 from typing import Any

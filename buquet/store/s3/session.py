@@ -1,13 +1,15 @@
 """Creates the boto3 session of a store whose user has passed none."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import datetime
 from functools import partial
 from typing import Any
+
+lazy import boto3
+lazy from botocore.session import get_session
+lazy from botocore.utils import parse_timestamp
 
 # On other forms, years and hours, `fromisoformat` and botocore may disagree.
 _LISTED_TIME = re.compile(r"[12]\d{3}-\d\d-\d\dT([01]\d|2[0-3]):\d\d:\d\d(\.\d+)?Z", re.ASCII)
@@ -18,12 +20,7 @@ def new_session() -> Any:
 
     botocore does not document the hook for that. If it fails, the session is an ordinary one.
     """
-    import boto3
-
     with suppress(Exception):
-        from botocore.session import get_session
-        from botocore.utils import parse_timestamp
-
         session = get_session()
         factory = session.get_component("response_parser_factory")
         factory.set_parser_defaults(timestamp_parser=partial(parse_quickly, parse_timestamp))

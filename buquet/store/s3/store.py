@@ -1,7 +1,6 @@
 """A store in an S3 bucket: AWS, MinIO, SeaweedFS, R2, Ceph or any other with conditional writes."""
 
-from __future__ import annotations
-
+import builtins
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -189,7 +188,7 @@ class S3Store(BucketStore):
         response = self._request_if_match("delete_object", {"Key": self.prefix + key}, etag)
         return not isinstance(response, ErrorKind)
 
-    def list(self, prefix: str, *, after: str = "", limit: int = PAGE) -> list[Listed]:
+    def list(self, prefix: str, *, after: str = "", limit: int = PAGE) -> builtins.list[Listed]:
         """Return the keys that start with `prefix` and sort after `after`, in order."""
         self._pending_deletes.flush_if_due()
         if not after.startswith(prefix):  # given such a start, SeaweedFS 4.18 ignores the prefix

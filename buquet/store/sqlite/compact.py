@@ -1,7 +1,5 @@
 """Compacts a SQLite file: converts it to the current table layout, and removes its free pages."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing, suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Checks the disk of a SQLite file: its file system type and its free space. Also locks it."""
 
-from __future__ import annotations
-
 import math
 import os
 import re
@@ -13,6 +11,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
+lazy import fcntl
 
 from attrs import frozen
 
@@ -190,8 +189,6 @@ def mount_of(path: Path) -> Mount:
 @contextmanager
 def locked_by_reader(path: str) -> Iterator[None]:
     """Keep SQLite from locking a file exclusively, even in this process."""
-    import fcntl  # noqa: PLC0415 -- Windows lacks it, and has no forks
-
     with Path(path).open("rb") as file:
         if sys.platform == "linux":
             fcntl.fcntl(file, F_OFD_SETLKW, struct.pack("hhqqi", fcntl.F_RDLCK, 0, 0, 0, 0))

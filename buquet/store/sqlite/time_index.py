@@ -3,8 +3,6 @@
 Queries give the same answers without them.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from pathlib import Path
 

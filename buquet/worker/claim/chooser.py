@@ -5,8 +5,6 @@ line, puts tasks with different keys into one batch, and batches from version 0.
 functions.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Does the small jobs that other tasks wait for: dependency checks, slot returns and deletes."""
 
-from __future__ import annotations
-
 import math
 from contextlib import suppress
 

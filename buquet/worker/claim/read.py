@@ -1,7 +1,5 @@
 """Reads the batches that the scheduler chooses, and claims tasks in them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Tells the scheduler when a batch is next worth a read, after a worker has read or written it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from datetime import datetime
 

@@ -1,7 +1,5 @@
 """Decides when a pool thread writes the results that are waiting, and with which other writes."""
 
-from __future__ import annotations
-
 from buquet.worker.claim.claimed_batch import RESULT_DELAY_SECONDS, ClaimContext, ClaimedBatch
 from buquet.worker.claim.read import claim_group
 from buquet.worker.claim.write import Write, taking_results, write_group

@@ -1,7 +1,5 @@
 """Reads and writes the objects of shared limits, as the scheduler decides."""
 
-from __future__ import annotations
-
 import logging
 from typing import NamedTuple
 

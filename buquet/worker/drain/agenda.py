@@ -1,7 +1,5 @@
 """The steps that a drain has yet to take, in order. Times are the store's, in epoch seconds."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection
 from heapq import heappop, heappush

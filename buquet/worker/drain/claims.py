@@ -1,7 +1,5 @@
 """A drain's one claim at a time: its room under limits, and its writes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from itertools import chain

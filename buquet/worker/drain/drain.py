@@ -3,8 +3,6 @@
 A drain serves tests and scripts. It has no threads and no scheduler, and a `Loop` calls its steps.
 """
 
-from __future__ import annotations
-
 import math
 from collections import OrderedDict, deque
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Helpers for starting and ending the processes of a worker."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

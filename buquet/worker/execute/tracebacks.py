@@ -1,7 +1,5 @@
 """Describes a handler's error, for the store and for the log."""
 
-from __future__ import annotations
-
 import os
 import re
 import sysconfig

@@ -7,8 +7,6 @@ running. Its result is dropped, and another thread takes its place.
 A hook is never interrupted, but its thread is abandoned in the same way.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import threading

@@ -1,7 +1,5 @@
 """Lets a thread wait for the end of a worker's run, unless the run needs that thread."""
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Iterator

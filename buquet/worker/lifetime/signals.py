@@ -1,7 +1,5 @@
 """Installs signal handlers for this process, and removes them in its forked children."""
 
-from __future__ import annotations
-
 import signal
 import socket
 from collections.abc import Callable, Iterable, Iterator

@@ -1,7 +1,5 @@
 """Collects what `doctor` needs from a worker's record to tell an outage from a busy day."""
 
-from __future__ import annotations
-
 from collections import deque
 from datetime import datetime
 

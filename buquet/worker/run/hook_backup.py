@@ -4,8 +4,6 @@ The calls stay in the pool's queue until that thread takes them, one at a time. 
 over in bulk, the pool would run ahead of slow hooks, and a kill could skip any number of them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from attrs import define, field

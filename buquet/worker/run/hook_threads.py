@@ -4,8 +4,6 @@ Expiries and sweeps may end thousands of tasks at once. They wait for slow hooks
 would have no time for a long backlog of calls.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator

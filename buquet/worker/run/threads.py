@@ -1,7 +1,5 @@
 """The threads of a run, in the groups for which a stop waits one after another."""
 
-from __future__ import annotations
-
 import math
 import threading
 from collections.abc import Callable

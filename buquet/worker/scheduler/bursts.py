@@ -4,8 +4,6 @@ A burst is a run that ends once no task is due. The table alone doesn't show tha
 under way, a long lane has more batches than fit in memory, and a rate may soon allow another start.
 """
 
-from __future__ import annotations
-
 import math
 
 from attrs import define, field

@@ -5,8 +5,6 @@ would read that task and find it late, and by then the next task would be about 
 threads would stay busy and run nothing.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from statistics import median
 

@@ -13,8 +13,6 @@ them is the culprit. A task that has been through at least two crashes is a *sus
   that might crash the worker, and cost it an attempt.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from itertools import filterfalse, pairwise

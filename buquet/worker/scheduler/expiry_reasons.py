@@ -4,8 +4,6 @@ By the time a task expires, the limit that held it back may have room again. So 
 which kinds have recently waited for a limit, and its record tells the sweeps.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from datetime import datetime
 from itertools import chain

@@ -11,8 +11,6 @@ On PostgreSQL, a task also counts against `ClaimBounds` until `forget`, when its
 Only these methods change the table and its totals. The other parts just read them.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """The time, and a worker's threads. All layers of the scheduler read them."""
 
-from __future__ import annotations
-
 import math
 
 from attrs import define, field

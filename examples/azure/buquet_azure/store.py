@@ -1,7 +1,5 @@
 """The store. It makes its own retries, since the SDK would also repeat conditional writes."""
 
-from __future__ import annotations
-
 import logging
 import os
 import re
@@ -10,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
 from email.utils import parsedate_to_datetime
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import requests
 from azure.core import MatchConditions
@@ -21,8 +19,6 @@ from requests.adapters import HTTPAdapter
 from buquet import ConfigurationError, StoreUnavailable, StoreUnclear
 from buquet.store import PAGE, BucketStore, Conflict, Listed, Stored
 from buquet_azure.errors import is_unmet_condition, to_store_error
-
-T = TypeVar("T")
 
 URL = re.compile(r"az://(?P<container>[a-z0-9-]{3,63})(?P<prefix>(/[\w-]+(\.[\w-]+)*)*)/?")
 
@@ -166,7 +162,9 @@ class AzureStore(BucketStore):
                 break
         return found[:limit]
 
-    def _send(self, request: str, call: Callable[..., T], *, may_repeat: bool = True) -> T | None:
+    def _send[T](
+        self, request: str, call: Callable[..., T], *, may_repeat: bool = True
+    ) -> T | None:
         """Make a request. Return None if the blob is missing, or does not meet the condition."""
         failures = []
         for timeout in self.try_timeouts(request):

@@ -5,16 +5,12 @@ from collections import Counter
 from datetime import timedelta
 
 from django.core.mail import send_mail
+from django.tasks import task
 from django.utils import timezone
 
 from buquet import Limit, current_context
 from buquet.contrib.django import tasks
 from club.models import Member
-
-try:
-    from django.tasks import task
-except ImportError:  # Django 5.2
-    from django_tasks import task
 
 MAIL_SERVER = Limit("mail server", concurrency=2)  # across all workers
 

@@ -1,7 +1,5 @@
 """buquet on SQLite: a chain or a join, from its first submit to the end of its last task."""
 
-from __future__ import annotations
-
 import json
 import sys
 from time import perf_counter

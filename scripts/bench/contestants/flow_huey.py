@@ -1,7 +1,5 @@
 """huey on SQLite: a pipeline or a chord, from its first submit to the end of its last task."""
 
-from __future__ import annotations
-
 import json
 import sys
 import threading

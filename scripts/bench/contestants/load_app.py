@@ -1,7 +1,5 @@
 """The app of `postgres.load`, for any release. To submit: `python -m load_app COUNT RATE TTL`."""
 
-from __future__ import annotations
-
 import os
 import random
 import sys

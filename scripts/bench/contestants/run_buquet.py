@@ -1,7 +1,5 @@
 """buquet on SQLite, as shipped: `submit` or `submit_many`, then a worker of default settings."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import threading

@@ -1,7 +1,5 @@
 """One Celery app, on buquet or on Redis. This file is the app, and the client that times it."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """huey on SQLite: `SqliteHuey`, and a consumer with worker threads."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import logging

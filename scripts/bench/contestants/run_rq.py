@@ -1,7 +1,5 @@
 """rq on Redis: in burst mode, a `SimpleWorker`, or the default one that forks for each job."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -1,7 +1,5 @@
 """A site on one SQLite file, with buquet or huey: four web processes and their workers."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import logging

@@ -1,7 +1,5 @@
 """Urgent tasks beside a backlog on SQLite, with buquet or huey: a producer and a worker process."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import threading

@@ -1,7 +1,5 @@
 """The command `buquet dashboard`, over a real socket."""
 
-from __future__ import annotations
-
 import re
 import signal
 import subprocess

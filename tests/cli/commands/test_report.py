@@ -1,7 +1,5 @@
 """`buquet report`, and the filter `--arg`."""
 
-from __future__ import annotations
-
 import json
 import math
 import shlex

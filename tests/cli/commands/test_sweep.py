@@ -46,11 +46,8 @@ DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "site.d
 DJANGO = """
 from django.db import connection
 from buquet.contrib.django import get_queue
-from buquet.contrib.django.compat import task_finished
-try:
-    from django.tasks import task
-except ImportError:
-    from django_tasks import task
+from django.tasks.signals import task_finished
+from django.tasks import task
 
 @task
 def fax(): ...

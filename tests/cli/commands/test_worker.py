@@ -1,7 +1,5 @@
 """The options of `buquet worker`."""
 
-from __future__ import annotations
-
 import json
 import signal
 import sys

@@ -1,7 +1,5 @@
 """Cancelling many tasks at once, by their ids and by their type."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Callable, Iterator

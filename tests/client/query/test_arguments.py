@@ -1,7 +1,5 @@
 """Selecting tasks by the exact values of their arguments."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import date
 from decimal import Decimal

@@ -1,7 +1,5 @@
 """Lists read batches in parallel, and a short list reads few that it does not need."""
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from itertools import islice

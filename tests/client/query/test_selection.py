@@ -1,7 +1,5 @@
 """Finding tasks by more than their status, and repairing all that fit."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from typing import Any
 

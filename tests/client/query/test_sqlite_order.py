@@ -1,7 +1,5 @@
 """Lists on SQLite are in order, also if batches were written after their matching tasks changed."""
 
-from __future__ import annotations
-
 import gc
 import random
 import sqlite3

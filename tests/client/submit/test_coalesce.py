@@ -1,7 +1,5 @@
 """Submits of many threads share writes where that is wanted, and each learns of its own task."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor

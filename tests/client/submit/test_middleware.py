@@ -1,7 +1,5 @@
 """Headers that travel with tasks, and the middleware that adds them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any

@@ -3,8 +3,6 @@
 These tests check guarantee 1 in docs/guarantees.md.
 """
 
-from __future__ import annotations
-
 import itertools
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Unique submits: of the tasks with a key, one at a time is unfinished."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import threading

@@ -13,7 +13,6 @@ from buquet import ConfigurationError
 from buquet.contrib.celery import Celery, startup
 from buquet.contrib.django import get_queue
 from buquet.contrib.django.apps import check_celery_store
-from buquet.contrib.django.config import BACKEND_PATH
 from buquet.contrib.django.worker import make_worker
 from buquet.contrib.flask import Buquet
 from buquet.process.loading import load_worker
@@ -93,7 +92,10 @@ def test_django_worker_runs_celerys_tasks_on_one_thread(make_app):
 
 def test_djangos_immediate_mode_runs_celerys_tasks(make_app):
     tasks = declare_tasks(make_app(broker_url=OLD_BROKER))
-    backend = {"BACKEND": BACKEND_PATH, "OPTIONS": {"immediate": True}}
+    backend = {
+        "BACKEND": "buquet.contrib.django.backend.BuquetBackend",
+        "OPTIONS": {"immediate": True},
+    }
 
     with override_settings(TASKS={"default": backend}):
         header = [tasks.echo.s(1) | tasks.add.s(1), tasks.echo.s(3)]

@@ -1,7 +1,5 @@
 """The pages about tasks on the admin site."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from types import ModuleType

@@ -1,7 +1,5 @@
 """The pages about tasks on the admin site of the sample site, in a real browser."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from collections.abc import Iterator

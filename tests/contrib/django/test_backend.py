@@ -1,7 +1,5 @@
 """The backend for `django.tasks`, from enqueue to result."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Iterator
@@ -13,20 +11,15 @@ import pytest
 from django.core.checks import run_checks
 from django.core.exceptions import ImproperlyConfigured, SuspiciousOperation
 from django.core.management import call_command
+from django.tasks import task_backends
+from django.tasks.backends.base import BaseTaskBackend
+from django.tasks.signals import task_enqueued, task_finished, task_started
 from django.test import override_settings
 
 from buquet import ConfigurationError, Queue, TaskStatus, Worker, connect
 from buquet.contrib.django import get_queue
 from buquet.contrib.django.backend import BuquetBackend
-from buquet.contrib.django.compat import (
-    BaseTaskBackend,
-    InvalidTask,
-    TaskResultDoesNotExist,
-    task_backends,
-    task_enqueued,
-    task_finished,
-    task_started,
-)
+from buquet.contrib.django.compat import InvalidTask, TaskResultDoesNotExist
 from buquet.contrib.django.site import get_queues
 from buquet.contrib.django.worker import make_worker
 from buquet.testing import FakeClock

@@ -1,7 +1,5 @@
 """What any backend of `django.tasks` must do: as Django tests its own, and its database backend."""
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 from collections.abc import Iterator
@@ -10,17 +8,13 @@ from typing import Any
 
 import django
 import pytest
+from django.tasks import Task, task_backends
+from django.tasks.signals import task_enqueued
 from django.test import override_settings
 
 from buquet.contrib.django import get_queue
 from buquet.contrib.django.backend import BuquetBackend
-from buquet.contrib.django.compat import (
-    InvalidTask,
-    Task,
-    TaskResultDoesNotExist,
-    task_backends,
-    task_enqueued,
-)
+from buquet.contrib.django.compat import InvalidTask, TaskResultDoesNotExist
 from buquet.contrib.django.worker import make_worker
 from buquet.testing import FakeClock
 from tests.contrib.django.project.settings import BACKEND
@@ -157,7 +151,7 @@ if django.VERSION >= (6, 1):  # earlier tasks can't be pickled
         assert copy.options == {"max_retries": 7}
 
 
-if django.VERSION[:2] != (6, 0):  # its @task takes no options but its own
+if django.VERSION >= (6, 1):  # the @task of 6.0 takes no options but its own
 
     def test_the_decorator_takes_the_options_of_a_submit() -> None:
         result = shop.punctual.enqueue()

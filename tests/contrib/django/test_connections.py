@@ -1,7 +1,5 @@
 """Tasks that use a database which is restarted, and those that leave a transaction open."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -1,7 +1,5 @@
 """A production site is refused the default file, which a deploy may delete."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """`manage.py buquet`, as people type it."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """A Django site without `django.tasks`: its own functions, its transactions, its commands."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import timedelta
 from io import StringIO

@@ -1,7 +1,5 @@
 """Schedules that a view saves get their function's options, even if it wasn't imported yet."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

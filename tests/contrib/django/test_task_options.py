@@ -1,7 +1,5 @@
 """A function of `django.tasks` can do what a `@tasks.task` can."""
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -19,13 +17,14 @@ from django.core.checks import run_checks
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import CommandError, call_command
 from django.db import transaction
+from django.tasks.backends.base import BaseTaskBackend
 from django.test import override_settings
 from django.utils.functional import SimpleLazyObject
 
 from buquet import ConfigurationError, Limit, Queue, Submission
 from buquet.client.schedule_sync import sync_schedules
 from buquet.contrib.django import get_queue, results, submit_on_commit, tasks
-from buquet.contrib.django.compat import BaseTaskBackend, InvalidTask
+from buquet.contrib.django.compat import InvalidTask
 from buquet.contrib.django.worker import make_worker
 from buquet.core import keys
 from buquet.core.iterables import read_iterators

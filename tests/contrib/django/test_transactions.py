@@ -13,6 +13,8 @@ from asgiref.sync import async_to_sync
 from django.core.checks import run_checks
 from django.core.management import call_command
 from django.db import connection, connections, transaction
+from django.tasks import TaskResult
+from django.tasks.signals import task_enqueued
 from django.test import TestCase, TransactionTestCase, override_settings
 from django.test.utils import CaptureQueriesContext
 
@@ -25,7 +27,7 @@ from buquet import (
     Task,
     UnknownDependency,
 )
-from buquet.contrib.django import compat, get_queue, submit_on_commit
+from buquet.contrib.django import get_queue, submit_on_commit
 from buquet.contrib.django.backend import BuquetBackend
 from buquet.contrib.django.outbox import table
 from buquet.contrib.django.outbox.relay import backlog_of, relay_of
@@ -86,9 +88,9 @@ def enqueued():
     def receive(task_result, **_):
         ids.append(task_result.id)
 
-    compat.task_enqueued.connect(receive)
+    task_enqueued.connect(receive)
     yield ids
-    compat.task_enqueued.disconnect(receive)
+    task_enqueued.disconnect(receive)
 
 
 def stored_ids():
@@ -314,7 +316,7 @@ def test_a_task_with_a_key_has_its_id_only_after_the_block(submit, key):
             submit(depends_on=task)
 
     assert stored_ids() == [task.id]
-    assert type(task) in (Task, compat.TaskResult)
+    assert type(task) in (Task, TaskResult)
 
 
 def test_a_duplicate_is_known_after_the_block(configure):

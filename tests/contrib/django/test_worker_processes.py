@@ -1,7 +1,5 @@
 """The processes of a site's worker: started, and started anew when the source changes."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys
@@ -21,10 +19,6 @@ INSTALLED_APPS = ["buquet.contrib.django", "shop"]
 """
 
 MISSPELT = """
-import django
-
-if django.VERSION < (6, 0):
-    INSTALLED_APPS.append("django_tasks")
 BACKEND = "buquet.contrib.django.backend.BuquetBackend"
 TASKS = {"default": {"BACKEND": BACKEND, "OPTIONS": {"max_retrys": 3}}}
 """
@@ -269,10 +263,7 @@ def test_keywords_of_released_programs_still_work(tmp_path: Path, keywords: str)
 
 COROUTINE = """
 import asyncio, sys
-try:
-    from django.tasks import task
-except ImportError:
-    from django_tasks import task
+from django.tasks import task
 
 @task
 async def wait():

@@ -1,7 +1,5 @@
 """A Flask app submits tasks, and a worker runs them in its context."""
 
-from __future__ import annotations
-
 import gc
 import json
 import os

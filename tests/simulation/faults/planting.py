@@ -1,7 +1,5 @@
 """Plants a fault in the running process, by replacing one named part of buquet."""
 
-from __future__ import annotations
-
 import pkgutil
 import sys
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Every request is a boto3 call, so boto3's settings, hooks and instrumentation apply to it."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

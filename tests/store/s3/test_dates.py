@@ -1,7 +1,5 @@
 """Our own session parses dates quickly, through a hook that botocore does not document."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from datetime import datetime

@@ -1,7 +1,5 @@
 """What a store on S3 makes of refusals, failures and broken connections."""
 
-from __future__ import annotations
-
 import inspect
 import string
 import traceback

@@ -1,7 +1,5 @@
 """Portals, proxies and gateways that stand between buquet and an S3 server."""
 
-from __future__ import annotations
-
 import gzip
 import threading
 import time

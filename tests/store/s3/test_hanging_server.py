@@ -1,7 +1,5 @@
 """`give_up_after` bounds a submit from end to end, against a server that stops to answer."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager

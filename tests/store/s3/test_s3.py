@@ -1,7 +1,5 @@
 """What a store on S3 sends, what it learns from the answers, and how it shares its client."""
 
-from __future__ import annotations
-
 import gc
 import logging
 import subprocess

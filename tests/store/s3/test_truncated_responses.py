@@ -1,7 +1,5 @@
 """An answer that is cut short at any of its bytes is never taken for another answer."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A queue in a real mount namespace, as in a container."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -22,7 +22,7 @@ RETRIED, HOPELESS, UNLISTED = no_such_key(), no_such_key(), no_such_key()
 
 
 class Picky(OSError):
-    def __new__(cls, *, code: int) -> "Picky":
+    def __new__(cls, *, code: int) -> Picky:
         return super().__new__(cls, code, "picky")
 
     def __init__(self, *, code: int) -> None:

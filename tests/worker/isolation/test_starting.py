@@ -162,10 +162,7 @@ from django.utils import translation
 
 from buquet.contrib.django import tasks
 
-try:
-    from django.tasks import task
-except ImportError:
-    from django_tasks import task
+from django.tasks import task
 
 @tasks.task("job", isolate=True)
 def job():

@@ -1,7 +1,5 @@
 """Lists and counts tasks on a store that takes a request for each batch."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress

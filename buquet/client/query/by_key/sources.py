@@ -1,7 +1,5 @@
 """How a list by key learns which batches have changed last. Only buckets have a journal."""
 
-from __future__ import annotations
-
 from attrs import evolve
 
 from buquet.client.query.candidates import CandidateBatch, KeyLister

@@ -7,8 +7,6 @@ docs/internals/protocol.md.
 
 # ruff: noqa: S608 -- the only user input in a query is times, plain words and hex digits
 
-from __future__ import annotations
-
 import heapq
 import json
 from collections import defaultdict
@@ -160,7 +158,7 @@ def _skim(
             if status == TaskStatus.RUNNING:  # its worker writes the batch to park the entry
                 times.append(batch.modified)
         return changes, batch.modified - max([EPOCH, *times]) > MODIFIED_TIME_TOLERANCE
-    except (LookupError, AttributeError, TypeError, ValueError):
+    except LookupError, AttributeError, TypeError, ValueError:
         # The batch is damaged or gone. The caller reads it for this id, and logs any damage.
         return {batch.batch_id: batch.modified}, False
 
@@ -422,7 +420,7 @@ def _count_pending(
     for names, is_near, is_retry, is_waiting, labels, is_late, oldest, number in rows:
         try:
             due_at = datetime.fromisoformat(oldest).astimezone(now.tzinfo)
-        except (TypeError, ValueError, OverflowError):  # a damaged batch
+        except TypeError, ValueError, OverflowError:  # a damaged batch
             continue
         task_type, name = _type_and_name(names)
         backlog = Backlog(task_type)

@@ -1,7 +1,5 @@
 """Lists and counts tasks on a store that has `BulkReads`."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Iterable, Iterator
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Reads batches and large inputs from a store that has `BulkReads`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from itertools import chain, islice

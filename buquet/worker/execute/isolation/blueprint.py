@@ -1,7 +1,5 @@
 """Describes a worker, so that a child process can import its own copy of each part."""
 
-from __future__ import annotations
-
 import importlib
 import inspect
 import logging
@@ -173,7 +171,7 @@ class Blueprint:
         cls, parts: WorkerParts, settings: Settings, task_types: Iterable[str], folder: Path
     ) -> Blueprint:
         """Describe a worker whose handlers of these types are isolated."""
-        factory = settings.factory
+        factory: Any = settings.factory  # mypy takes a `partial` for a method
         handlers = parts.handlers.handlers
         # Only the command line turns `handles_signals` off. It has loaded the worker, and its
         # factory loads the worker again in the child.

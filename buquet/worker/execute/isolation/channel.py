@@ -4,8 +4,6 @@ Both ends are the same program, so messages are pickles. `multiprocessing.connec
 forever for the rest of a message from a child that froze while sending it.
 """
 
-from __future__ import annotations
-
 import inspect
 import io
 import logging

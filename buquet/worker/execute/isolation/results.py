@@ -4,8 +4,6 @@ Pickle alone would lose the traceback, and fails for the many exceptions that ho
 whose `__init__` does not take their own `args`. The class must arrive anyway: `retry_on` needs it.
 """
 
-from __future__ import annotations
-
 import inspect
 import traceback
 from contextlib import suppress

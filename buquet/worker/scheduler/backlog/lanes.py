@@ -7,8 +7,6 @@ again from that position, which is called a refill.
 If the backlog were truncated as a whole, a new task with a higher priority would be left out.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection
 from typing import NamedTuple

@@ -9,8 +9,6 @@ If all workers kept the same order, they would race for the same batch. So each 
 share, and goes through the shares of others in an order of its own.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence

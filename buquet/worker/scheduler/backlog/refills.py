@@ -4,8 +4,6 @@ Only the front of a long lane is in memory. If a refill began only once that fro
 threads would be idle during the listing, or would start less urgent tasks.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Mapping
 

@@ -10,8 +10,6 @@ The tenants of a lane stand in heaps too, so that a choice among thousands looks
 without `fair` belong to `NO_TENANT`, whose batches stay in the ready queue's own heaps.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator

@@ -9,8 +9,6 @@ is kept, and the rest is listed again when needed. So the batch that should run 
 memory, however many others are older or have to wait.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Collection, Mapping

@@ -1,7 +1,5 @@
 """How a queued batch sorts, in the ready queue and among its tenant's batches."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from buquet.core.keys import EntrySortKey

@@ -4,8 +4,6 @@
 the queue for their deadlines bypass the round robin, so they aren't charged.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from statistics import median_low

@@ -7,8 +7,6 @@ On PostgreSQL, a round trip makes small groups costly, so a group may mix kinds.
 the tasks in a group, and a kill delays them all, so a group is sized for the free threads.
 """
 
-from __future__ import annotations
-
 from datetime import datetime
 
 from attrs import define

@@ -8,8 +8,6 @@ So urgent tasks that jump the queue come to owe the old tasks starts and time. T
 first while either is owed, but only until old tasks have a quarter of the threads.
 """
 
-from __future__ import annotations
-
 import math
 
 from attrs import define

@@ -5,8 +5,6 @@ moment, while that batch is read, written or listed again. A thread that took th
 batch just then might be lost to a lower priority for minutes.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Collection

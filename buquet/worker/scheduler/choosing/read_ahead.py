@@ -7,8 +7,6 @@ A batch that was read ahead isn't claimed, and stays in the ready queue. Its cop
 neither the order nor the cost of a kill. If the copy is outdated, its claim loses a race.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ The order may have changed during the read, and the batch may have more tasks th
 or than its limits allow. Nothing here changes any state: `Scheduler.reserve` counts the tasks.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Sequence
 from functools import partial

@@ -7,8 +7,6 @@ Every worker lists the same deadlines. If all acted on them at once, each batch 
 from every worker, so each worker waits for a different delay.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from heapq import nsmallest

@@ -7,8 +7,6 @@ still have one that can run. Such batches are therefore left out only if they ar
 themselves.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 

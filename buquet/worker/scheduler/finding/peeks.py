@@ -7,8 +7,6 @@ A peek only adds candidates, so its work does not grow with the table. Polls do 
 delayed entries and slow writes, remove what is gone, and sort the table.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from attrs import define, field

@@ -4,8 +4,6 @@ Each listing costs money or load. So an idle worker reads the doorbell, and only
 as a fallback. Under steady traffic, workers take turns to poll.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

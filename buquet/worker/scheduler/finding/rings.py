@@ -11,8 +11,6 @@ Once the queue is busy, readings ask for no polls, because all workers would pol
 On SQLite, a reading is the store's revision, and has no ring. Any change then asks for a poll.
 """
 
-from __future__ import annotations
-
 import math
 
 from attrs import define, field

@@ -8,8 +8,6 @@ lists only the newest keys of each shard. That misses an entry whose write was s
 scans cover the rest.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The slots and starts that a worker has under one key of a shared limit."""
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 

@@ -9,8 +9,6 @@ heartbeat renews it in between. A start is a reserved time at which one task may
 shared rate. Times are in epoch seconds.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right, insort
 from collections.abc import Sequence

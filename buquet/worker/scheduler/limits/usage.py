@@ -4,8 +4,6 @@ Each run of a worker has a new scheduler. If this state were part of it, each ru
 full token bucket, and could exceed a rate that the last run has just used up.
 """
 
-from __future__ import annotations
-
 import math
 
 from buquet.handlers.handler import Handler

@@ -4,8 +4,6 @@ A dead worker keeps its claims until its lease ends. Tasks with a near deadline 
 and tasks whose results weren't written run again. So a task counts until its result is written.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection
 

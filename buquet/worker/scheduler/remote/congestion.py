@@ -11,8 +11,6 @@ A slow network looks like an overloaded store, but holding requests back doesn't
 So the limit applies only where there is also evidence of waste, such as a backlog of late batches.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Sequence

@@ -5,8 +5,6 @@ vain. Each claim therefore stores *hints* in its batch: hashes of the fully clai
 worker knows of. A peer that reads this batch can skip those entries.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from zlib import crc32
 

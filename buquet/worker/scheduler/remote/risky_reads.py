@@ -4,8 +4,6 @@ A batch in a peer's share has often been claimed already, and a batch that is cl
 will probably expire first. Such reads alone can keep a store overloaded.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from attrs import define

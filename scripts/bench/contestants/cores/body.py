@@ -1,7 +1,5 @@
 """What the task does on every queue: a fixed amount of pure Python, which takes about 50 ms."""
 
-from __future__ import annotations
-
 import sys
 import threading
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Stores a backlog, with one submit for each task: `python -m producer MODULE COUNT`."""
 
-from __future__ import annotations
-
 import sys
 from importlib import import_module
 

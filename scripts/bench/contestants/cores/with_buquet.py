@@ -1,7 +1,5 @@
 """The task on buquet."""
 
-from __future__ import annotations
-
 import body
 
 from buquet import Registry, Worker, connect

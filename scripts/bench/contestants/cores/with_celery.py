@@ -1,7 +1,5 @@
 """The task on Celery, with the acknowledgements and prefetching of the `django` group."""
 
-from __future__ import annotations
-
 import os
 
 import body

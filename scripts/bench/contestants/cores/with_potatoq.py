@@ -1,7 +1,5 @@
 """The task on potatoq."""
 
-from __future__ import annotations
-
 import body
 from potatoq import Potatoq
 

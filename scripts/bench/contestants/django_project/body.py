@@ -1,7 +1,5 @@
 """What the task does on every queue: it notes its times in a file that the benchmark reads."""
 
-from __future__ import annotations
-
 import threading
 from pathlib import Path
 from time import perf_counter

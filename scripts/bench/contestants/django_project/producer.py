@@ -1,7 +1,5 @@
 """Submits tasks one by one, as a web process does: `python -m producer PHASE COUNT GAP`."""
 
-from __future__ import annotations
-
 import argparse
 import random
 import threading

@@ -3,8 +3,6 @@
 docs/internals/benchmarks.md gives the source of each setting. Change both together.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from urllib.parse import urlsplit

@@ -1,9 +1,5 @@
 from pathlib import Path
 
-import django
-
-from buquet.contrib.django.site import HAS_DJANGO_TASKS
-
 BASE_DIR = Path(__file__).parent
 SECRET_KEY = "for tests"
 USE_TZ = True
@@ -44,7 +40,4 @@ ALLOWED_HOSTS = ["testserver"]
 STATIC_URL = "static/"
 PASSWORD_HASHERS = ["django.contrib.auth.hashers.MD5PasswordHasher"]
 BACKEND = "buquet.contrib.django.backend.BuquetBackend"
-if HAS_DJANGO_TASKS:
-    if django.VERSION < (6, 0):
-        INSTALLED_APPS.append("django_tasks")
-    TASKS = {"default": {"BACKEND": BACKEND, "OPTIONS": {"url": "memory:"}}}
+TASKS = {"default": {"BACKEND": BACKEND, "OPTIONS": {"url": "memory:"}}}

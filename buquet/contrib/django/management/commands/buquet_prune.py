@@ -1,7 +1,5 @@
 """The command `buquet_prune`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from attrs import asdict

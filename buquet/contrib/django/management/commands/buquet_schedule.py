@@ -1,7 +1,5 @@
 """The command `buquet_schedule`."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The command `buquet_sweep`."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The command `buquet_worker`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import nullcontext
 from functools import partial

@@ -1,7 +1,5 @@
 """The task on Celery."""
 
-from __future__ import annotations
-
 import body
 from celery import Celery
 

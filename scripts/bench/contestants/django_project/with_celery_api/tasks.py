@@ -1,7 +1,5 @@
 """Celery's task, unchanged, on buquet."""
 
-from __future__ import annotations
-
 from importlib import import_module
 
 import celery

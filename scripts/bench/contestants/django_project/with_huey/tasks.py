@@ -1,7 +1,5 @@
 """The task on huey."""
 
-from __future__ import annotations
-
 import body
 from huey.contrib.djhuey import db_task
 

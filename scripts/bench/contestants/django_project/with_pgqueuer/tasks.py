@@ -1,7 +1,5 @@
 """The task on PgQueuer, and its commands: `python -m with_pgqueuer.tasks install|worker`."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

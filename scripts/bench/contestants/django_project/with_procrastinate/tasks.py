@@ -1,7 +1,5 @@
 """The task on procrastinate."""
 
-from __future__ import annotations
-
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 

@@ -1,7 +1,5 @@
 """The task on django-q2."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import body

@@ -1,7 +1,5 @@
 """The task on RQ. The pool imports this module for its worker class, so no fork has to."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import body

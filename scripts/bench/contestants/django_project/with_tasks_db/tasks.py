@@ -1,14 +1,7 @@
 """The task on django-tasks-db."""
 
-from __future__ import annotations
-
 import body
-import django
-
-if django.VERSION >= (6, 0):
-    from django.tasks import task
-else:
-    from django_tasks import task
+from django.tasks import task
 
 
 @task()

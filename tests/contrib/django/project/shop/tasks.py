@@ -1,17 +1,15 @@
 """The tasks of the test site. They note what they do in `DONE`."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import django
+from django.tasks import task
 from django.template.loader import render_to_string
 
 from buquet import PermanentError
 from buquet.contrib.django import tasks
-from buquet.contrib.django.site import HAS_DJANGO_TASKS
 
 DONE: list[Any] = []
 FAR_FUTURE = datetime(2100, 1, 1, tzinfo=UTC)  # a test on the real clock may run at three
@@ -37,60 +35,65 @@ def report() -> None:
     DONE.append("report")
 
 
-if HAS_DJANGO_TASKS:
+@task
+def add(one: int, two: int) -> int:
+    return one + two
+
+
+@task
+async def add_later(one: int, two: int) -> int:
+    return one + two
+
+
+@task
+async def linger() -> None:
     try:
-        from django.tasks import task
-    except ImportError:
-        from django_tasks import task
+        await asyncio.sleep(60)
+    except asyncio.CancelledError:
+        DONE.append("cancelled")
+        raise
 
-    @task
-    def add(one: int, two: int) -> int:
-        return one + two
 
-    @task
-    async def add_later(one: int, two: int) -> int:
-        return one + two
+@task
+def order(item: str) -> None:
+    raise NoStock(f"no {item} left")
 
-    @task
-    async def linger() -> None:
-        try:
-            await asyncio.sleep(60)
-        except asyncio.CancelledError:
-            DONE.append("cancelled")
-            raise
 
-    @task
-    def order(item: str) -> None:
-        raise NoStock(f"no {item} left")
+@task
+def refuse() -> None:
+    raise PermanentError("never")
 
-    @task
-    def refuse() -> None:
-        raise PermanentError("never")
 
-    @task
-    def leave() -> None:
-        raise SystemExit(3)
+@task
+def leave() -> None:
+    raise SystemExit(3)
 
-    @task
-    def nest() -> None:
-        raise ValueError(ValueError("inner"))
 
-    if not (6, 0) <= django.VERSION < (6, 1):  # 6.0 does not pass options on
+@task
+def nest() -> None:
+    raise ValueError(ValueError("inner"))
 
-        @task(ttl=timedelta(hours=1), max_retries=1)
-        def punctual() -> None:
-            DONE.append("in time")
 
-    @task
-    def give(value: str) -> Any:
-        return {"a set": {value}, "a tuple": (value, b"bytes")}[value]
+if django.VERSION >= (6, 1):  # 6.0 does not pass options on
 
-    @task(takes_context=True)
-    def look(context: Any) -> Any:
-        return [context.attempt, context.task_result.status, context.task_result.id]
+    @task(ttl=timedelta(hours=1), max_retries=1)
+    def punctual() -> None:
+        DONE.append("in time")
 
-    @task
-    def note(what: str) -> None:
-        DONE.append(what)
 
-    not_a_task = add.func
+@task
+def give(value: str) -> Any:
+    return {"a set": {value}, "a tuple": (value, b"bytes")}[value]
+
+
+@task(takes_context=True)
+def look(context: Any) -> Any:
+    return [context.attempt, context.task_result.status, context.task_result.id]
+
+
+@task
+def note(what: str) -> None:
+    DONE.append(what)
+
+
+not_a_task = add.func
