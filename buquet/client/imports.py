@@ -17,6 +17,15 @@ def importing_module() -> str:
     return module_name(frame.f_globals) if frame else ""
 
 
+def creator_globals() -> dict[str, Any]:
+    """Return the globals of the code that is creating an object. Call this in its `__init__`."""
+    frame = inspect.currentframe()
+    frame = frame and frame.f_back
+    while frame and frame.f_code.co_name == "__init__":
+        frame = frame.f_back
+    return frame.f_globals if frame else {}
+
+
 def module_name(namespace: Mapping[str, Any]) -> str:
     """Return the name under which a module can be imported, even if it runs as `__main__`."""
     spec = namespace.get("__spec__")

@@ -29,6 +29,7 @@ from buquet.process.stopping import stop_on_signal
 from buquet.store.names import url_of
 from buquet.system import CAN_REUSE_ADDRESS
 lazy from buquet.dashboard import Dashboard
+lazy from buquet.worker.execute.lazy_imports import import_own_modules
 
 STORE_TIMEOUT_SECONDS = 5.0
 """How long a page waits for the store."""
@@ -94,6 +95,7 @@ def dashboard(
     token = os.environ.get("BUQUET_DASHBOARD_TOKEN") or secrets.token_urlsafe(16)
     with _open_queues(session, urls or []) as queues:
         app = Dashboard(queues, token=token, read_only=read_only, is_local=_is_loopback(host))
+        import_own_modules()
         with _listen(host, port) as server:
             server.set_app(app)
             link = f"http://{_host_for_link(host)}:{server.server_port}/?token={quote(token)}"

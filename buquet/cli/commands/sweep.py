@@ -22,6 +22,7 @@ from buquet.process.stopping import stop_on_signal, stop_sweep_on_signal
 from buquet.sweeper.sweeper import sweeper_for_command
 from buquet.worker.settings import DEFAULT_GRACE
 lazy from buquet.process import exporter
+lazy from buquet.worker.execute.lazy_imports import import_own_modules
 
 logger = logging.getLogger(__name__)
 
@@ -99,6 +100,7 @@ def sweeper(
     ):
         log_to_stderr(debug=session.debug, level=level, log_format=log_format)
         exporter.serve(metrics_port, metrics_host)
+        import_own_modules()
         events = queue.inspector.start_counting_events()
         sweeping = sweeper_for_command(queue, stop, span)
         logger.info("Sweeping every %s.", format_duration(span))

@@ -25,6 +25,7 @@ from buquet.contrib.celery import beat, control, execution, pool, records, routi
 from buquet.contrib.celery.delivery import Delivery, in_flight
 from buquet.events.hooks import as_worker_thread
 from buquet.worker import RunReport, Worker
+from buquet.worker.execute.lazy_imports import import_own_modules
 from buquet.worker.worker import worker_parts_of
 
 logger = logging.getLogger(__name__)
@@ -93,6 +94,7 @@ class Feed(bootsteps.Step):  # type: ignore[misc]  # Celery has no types
             ignores_sigterm=buquet_guest is not None,
         )
         if self._has_children:
+            import_own_modules()  # now, or each child would import them while it runs
             forget_unfinished_imports_in_forks()
             gc.freeze()  # or a child's first collection would copy most of its parent's memory
 
