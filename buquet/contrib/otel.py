@@ -18,7 +18,8 @@ from opentelemetry.util.types import AttributeValue
 
 from buquet.client.intake import Submission
 from buquet.client.queue import Queue
-from buquet.errors import CancelledError, RescheduleError, is_worker_stopping
+from buquet.errors import CancelledError, RescheduleError, WorkerStopping
+from buquet.handlers.exception_groups import as_signal
 from buquet.worker import TaskContext, Worker
 
 _tracer = trace.get_tracer("buquet")
@@ -82,11 +83,9 @@ def _trace_attempt(context: TaskContext) -> Iterator[None]:
     ) as span:
         try:
             yield
-        except CancelledError, RescheduleError:  # no failure
-            raise
         except BaseException as error:
-            if is_worker_stopping(error):
-                raise
+            if isinstance(as_signal(error), CancelledError | RescheduleError | WorkerStopping):
+                raise  # no failure
             span.record_exception(error)
             span.set_status(StatusCode.ERROR, str(error))
             span.set_attribute("error.type", type(error).__qualname__)

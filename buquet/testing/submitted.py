@@ -1,5 +1,6 @@
 """Asserts which tasks the code under test has submitted."""
 
+from collections.abc import Mapping
 from typing import Any, Protocol
 
 from buquet.client.queue import Queue
@@ -8,7 +9,7 @@ from buquet.client.submit.order import order_of
 from buquet.core.model import Task
 from buquet.values.encode import matches
 
-ANY_INPUT: Any = object()
+ANY_INPUT: Any = sentinel("ANY_INPUT")
 """A sentinel that matches any input."""
 
 
@@ -62,6 +63,6 @@ def _arguments(queue: Queue, task: Task) -> Any:
 
 
 def _input_matches(found: Any, wanted: Any) -> bool:
-    if isinstance(found, dict) and isinstance(wanted, dict):
+    if isinstance(found, Mapping) and isinstance(wanted, Mapping):
         return all(name in found and matches(found[name], value) for name, value in wanted.items())
     return wanted is ANY_INPUT or matches(found, wanted)

@@ -9,6 +9,7 @@ from typing import Any, get_args
 
 from buquet.core import defaults, payload
 from buquet.core.defaults import FIELD_IS_DEFAULT_BIT, FIELD_UNSET_BIT
+from buquet.core.payload import DICTS
 from buquet.values import hints
 from buquet.values.hints import Form, Misfit, UnknownMember, error_to_report, unknown_field
 
@@ -227,7 +228,7 @@ def nested_parts(value: Any, stored: Any) -> list[tuple[Any, Any]]:
     if isinstance(stored, dict) and hints.has_fields(value):
         names = _field_names_by_key(value.__class__)
         pairs = ((getattr(value, names[key], None), key) for key in stored if key in names)
-    elif isinstance(stored, dict) and isinstance(value, dict):
+    elif isinstance(stored, dict) and isinstance(value, DICTS):
         pairs = zip(value.values(), stored, strict=False)
     elif isinstance(stored, list) and isinstance(value, list | tuple | deque):
         pairs = zip(value, range(len(stored)), strict=False)

@@ -15,7 +15,7 @@ from kombu import Queue as BrokerQueue
 from kombu.common import Broadcast
 from kombu.exceptions import EncodeError, OperationalError
 
-from buquet import ConfigurationError, Limit, Queue, StoreUnavailable, Worker
+from buquet import ConfigurationError, Limit, Queue, RetryableError, StoreUnavailable, Worker
 from buquet.core import payload
 from buquet.store import MemoryStore, walk
 from buquet.testing import FaultyStore
@@ -358,3 +358,25 @@ def test_base_class_wraps_the_call_and_keeps_its_request(app):
     run_all(app)
 
     assert result.get() == ["wrapped", result.id]
+
+
+def test_annotation_may_name_a_class_that_only_a_type_checker_imports(app):
+    @app.task
+    def total(invoice: Invoice) -> Money:  # noqa: F821
+        return invoice["total"]
+
+    result = total.delay(frozendict(total=3))
+    app.worker.drain()
+
+    assert result.get() == 3
+
+
+def test_failed_call_is_not_retried_for_a_member_of_its_exception_group(app):
+    @app.task
+    def fail():
+        raise ExceptionGroup("several", [RetryableError()])
+
+    fail.delay()
+    app.worker.drain()
+
+    assert [task.status for task in app.queue.list()] == ["failed"]

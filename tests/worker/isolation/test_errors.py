@@ -33,8 +33,8 @@ def test_unpicklable_exceptions_behave_the_same_in_child_and_thread(
 
     tasks = {how: queue.get(each) for how, each in ids.items()}
     assert {how: (each.status, each.reschedule_count) for how, each in tasks.items()} == {
-        **dict.fromkeys(["retried", "derived", "picky", "group"], ("pending", 0)),
-        **dict.fromkeys(["hopeless", "unlisted", "both", "declared late"], ("failed", 0)),
+        **dict.fromkeys(["retried", "derived", "picky"], ("pending", 0)),
+        **dict.fromkeys(["hopeless", "unlisted", "both", "group", "declared late"], ("failed", 0)),
         **dict.fromkeys(["later", "slotted"], ("pending", 1)),
     }
     assert isinstance(seen[ids["unlisted"]], errors.UNLISTED)
