@@ -31,8 +31,6 @@ class Row:
     store: str
     version: str
     package: Path = REPO
-    command: str = "celery"
-    """The program whose worker runs the calls."""
 
 
 @frozen
@@ -76,7 +74,7 @@ def run(
     row: Row, stores: Stores, processes: int, trials: Sequence[str], part: float
 ) -> dict[str, float]:
     """Run some trials on an empty store, and return their figures."""
-    command = [sys.executable, PROGRAMS / "run_celery.py", row.command, str(processes), str(part)]
+    command = [sys.executable, PROGRAMS / "run_celery.py", str(processes), str(part)]
     with folder() as where, stores.empty(row.store, where) as url:
         environment = os.environ | {
             "BENCH_URL": url.replace("unix:", "redis+socket:"),
@@ -100,7 +98,7 @@ def compare(settings: Settings, *, processes: int, trials: Sequence[str]) -> Ite
         compileall.compile_dir(unpacked, quiet=1)  # or its first run would include that
         redis = Row("redis", version("celery"))
         ours = {store: Row(store, TREE) for store in STORES}
-        released = {store: Row(store, RELEASES[-1], unpacked, "buquet") for store in STORES}
+        released = {store: Row(store, RELEASES[-1], unpacked) for store in STORES}
         runs: dict[Row, list[dict[str, float]]] = {
             row: [] for row in (*ours.values(), *released.values(), redis)
         }

@@ -11,6 +11,7 @@ def make_app(clock):
     """Return the app. Its beat entries are due within two minutes, and then daily."""
     app = Celery("shop", fixups=[], set_as_current=False)
     app.now = clock.now
+    app.conf.accept_content = ["json", "pickle"]
 
     @app.task(name="shop.add", shared=False)
     def add(left, right):
@@ -42,7 +43,7 @@ def make_app(clock):
     daily = {"task": "shop.tick", "schedule": crontab(minute=soon.minute, hour=soon.hour)}
     app.conf.beat_schedule = {
         "beat-direct": daily | {"args": ["direct"]},
-        # With this option, a run is a task that sends the call.
+        # With this option, 0.13 stored a run as a task that sends the call.
         "beat-sent": daily | {"args": ["sent"], "options": {"headers": {"shop": "7"}}},
         "beat-disabled": daily | {"args": ["disabled"]},
     }

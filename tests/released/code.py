@@ -31,8 +31,7 @@ def unpack(commit, folder, *other_paths):
 @cache
 def _unpacked(commit):
     """Once for all tests, so that its modules are compiled only once."""
-    # On Python 3.13, a forked `Process` drops its exit handlers, and would thereby delete a
-    # `TemporaryDirectory`.
+    # A forked `Process` drops its exit handlers, and would thereby delete a `TemporaryDirectory`.
     folder = mkdtemp(prefix=f"buquet-{commit}-")
     atexit.register(shutil.rmtree, folder)
     return unpack(commit, folder)

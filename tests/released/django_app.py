@@ -1,9 +1,6 @@
 """A function of `django.tasks`. The stored queues name it by its path, so it must stay here."""
 
-try:
-    from django.tasks import task
-except ImportError:
-    from django_tasks import task
+from django.tasks import task
 
 
 @task

@@ -8,8 +8,6 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from xml.etree import ElementTree as ET
 
-from tests.released.snapshots import RETIRED_WORKER_FIELDS
-
 
 def read_reference(release_folder):
     """Build the reference. Return its dotted names, each with whether it shows parameters."""
@@ -46,7 +44,7 @@ class Manual:
             return True
         parent, _, name = path.rpartition(".")
         owner = parent.rpartition(".")[2]
-        if self._matches(rf"from {re.escape(parent)} import .*\b{name}\b"):
+        if self._matches(rf"(from {re.escape(parent)} import .*|{re.escape(parent)}:)\b{name}\b"):
             return True
         is_member = parent in self.reference or owner == "@task"
         if not is_member or name in self._excluded_members:
@@ -60,14 +58,9 @@ class Manual:
 
 
 def documented_part(surface, folder):
-    """Return a surface without the Python names and JSON fields that aren't for users."""
+    """Return a surface without the Python names that aren't for users."""
     manual = Manual(folder)
     if missing := manual.reference.keys() - surface["python"].keys():
         raise SystemExit(f"record_surface.py misses these names of the reference: {missing}")
     python = {path: fact for path, fact in surface["python"].items() if manual.shows(path)}
-    retired = re.compile(rf"\.({'|'.join(RETIRED_WORKER_FIELDS)})\b")
-    output = {
-        line: fact | {"fields": [each for each in fact["fields"] if not retired.search(each)]}
-        for line, fact in surface["output"].items()
-    }
-    return surface | {"python": python, "output": output}
+    return surface | {"python": python}

@@ -23,13 +23,14 @@ import sqlalchemy as sa
 from django.conf import settings
 from django.core.management import call_command
 from django.db import OperationalError, connection, transaction
+from flask import Flask
 from moto import mock_aws
-from sqlalchemy.orm import Session
+from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from buquet import PermanentError, Queue, Registry, RescheduleError, RetryPolicy, Sweeper, Worker
 from buquet.store import open_store
 from buquet.testing import Crash, FakeClock, FaultyStore
-from tests.released import typed_app
+from tests.released import deployed_app, typed_app
 from tests.released.snapshots import LARGE, dumps, plain
 from tests.released.typed_app import ANN, BILL, UNANNOTATED, bill, greet, show
 from tests.support.postgres import postgres_programs, postgres_server
@@ -152,7 +153,7 @@ def enqueue_django_tasks():
         "OPTIONS": {"path": "queue.db", "clock": clock, "by": "ann@host", "max_retries": 0},
     }
     settings.configure(
-        INSTALLED_APPS=["buquet.contrib.django", "buquet.contrib.django.outbox"],
+        INSTALLED_APPS=["buquet.contrib.django"],
         DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "site.db"}},
         TASKS={"default": backend},
     )
@@ -190,8 +191,42 @@ def leave_fields_to_their_defaults():
     queue.schedules.save("greeting", *greet.prepare(ANN)[:2], cron="@yearly")
 
 
+def submit_batches(tasks):
+    """Make the calls that an outbox keeps as batches. Return the ids that they were promised."""
+    tag = tasks.task("tag")(lambda number, values=None: None)
+    plain_batch = tag.submit_many(
+        [{"number": 0}, {"number": 1, "values": UNANNOTATED}, {"number": 2, "values": LARGE}]
+    )
+    step = tasks.task("step")(lambda number: None)
+    step.using(order_key="batch").submit_many([{"number": number} for number in range(3)])
+    return {f"batch {number}": task.id for number, task in enumerate(plain_batch)}
+
+
 def die():
     raise Crash
+
+
+def leave_rows_of_stored_tasks():
+    from buquet.contrib.django import submit_on_commit, tasks
+
+    def no_deletes(execute, sql, parameters, *arguments):
+        # buquet tests its permissions with a DELETE that has no parameters.
+        if sql.startswith("DELETE") and parameters:
+            raise OperationalError("The connection is lost.")
+        return execute(sql, parameters, *arguments)
+
+    # The task ends and frees its key, so only the receipt shows that this row is done.
+    with connection.execute_wrapper(no_deletes), transaction.atomic():
+        submit_on_commit(("letter", "stored", {"unique": "stored"}))
+    stamp = tasks.task("stamp")(lambda number: None)
+    with connection.execute_wrapper(no_deletes), transaction.atomic():
+        stamps = stamp.submit_many([{"number": 0}, {"number": 1}])
+    ids.update({f"stored batch {number}": task.id for number, task in enumerate(stamps)})
+    worker = Worker(queue)
+    worker.task("letter")(lambda input: None)
+    worker.task("stamp")(lambda input: None)
+    worker.drain()
+    [ids["with a receipt"]] = (task.id for task in queue.list(task_type="letter"))
 
 
 def leave_rows_in_the_outbox():
@@ -200,20 +235,8 @@ def leave_rows_in_the_outbox():
     from buquet.contrib.django import submit_on_commit, tasks
     from tests.released.django_app import divide
 
-    def no_deletes(execute, sql, *arguments):
-        if sql.startswith("DELETE"):
-            raise OperationalError("The connection is lost.")
-        return execute(sql, *arguments)
-
     call_command("migrate", verbosity=0)
-
-    # The task ends and frees its key, so only the receipt shows that this row is done.
-    with connection.execute_wrapper(no_deletes), transaction.atomic():
-        submit_on_commit(("letter", "stored", {"unique": "stored"}))
-    worker = Worker(queue)
-    worker.task("letter")(lambda input: None)
-    worker.drain()
-    [ids["with a receipt"]] = (task.id for task in queue.list(task_type="letter"))
+    leave_rows_of_stored_tasks()
 
     ids["in the way"] = queue.submit("letter", "in the way", unique="taken").id
     with transaction.atomic():
@@ -245,6 +268,8 @@ def leave_rows_in_the_outbox():
         promised |= {name: submit_on_commit(call) for name, call in MIXED_CALLS.items()}
         for call in ORDERED_CALLS:
             submit_on_commit(call)
+        promised["open options"] = submit_on_commit(("reminder", "row"))
+        promised |= submit_batches(tasks)
 
     with closing(sqlite3.connect("site.db")) as site:
         dump = {f"{number:02}": statement for number, statement in enumerate(site.iterdump())}
@@ -374,6 +399,48 @@ def pass_mixed_values():
         ids[f"batched with {name}"] = task.id
 
 
+def return_typed_results():
+    worker = Worker(queue, typed_app.result_tasks)
+    ids["typed result"] = typed_app.sample.submit().id
+    ids["large typed result"] = typed_app.sample.submit(LARGE).id
+    worker.drain()
+
+
+def leave_options_open():
+    """Submit by name, so that the function decides the options that a call doesn't."""
+    ids["open options"] = queue.submit("reminder", "single").id
+    ids["chosen options"] = queue.submit("reminder", "chosen", max_retries=1, ttl=None).id
+    batch = queue.submit_many([("reminder", "batched")] * 2)
+    ids.update({f"open options {number}": task.id for number, task in enumerate(batch)})
+    queue.schedules.save("remind", "reminder", "scheduled", cron="@yearly")
+
+
+def remove_schedules():
+    """Return the recording of a queue whose app has dropped one schedule, and just now another."""
+    own_clock = FakeClock()
+    deployed = Queue(open_store("memory:", clock=own_clock), by="ann@host")
+    recording = {}
+
+    def take_snapshot(input):
+        """Do this in a task, since a worker's record ends with the worker."""
+        reported = {
+            "now": own_clock.now(),
+            "schedules": list(deployed.schedules),
+            "workers": list(deployed.workers()),
+        }
+        recording.update(objects=objects_in(deployed.store), tasks={}, reported=plain(reported))
+
+    Worker(deployed, deployed_app.FIRST_VERSION).run(burst=True)
+    for _ in range(3):
+        Worker(deployed, deployed_app.SECOND_VERSION).run(burst=True)
+        own_clock.advance(minutes=1)
+    worker = Worker(deployed, deployed_app.THIRD_VERSION)
+    worker.task("snapshot")(take_snapshot)
+    deployed.submit("snapshot", priority=100)
+    worker.run(burst=True)
+    return recording
+
+
 def fill_sequences(queue):
     """Leave three sequences: finished, blocked by a retry, and longer than a batch. Return ids."""
     tasks = Registry()
@@ -403,26 +470,33 @@ def call_celery_tasks():
     # Celery remembers the host's name when it is imported.
     from celery import chord, group
 
+    from buquet.contrib.celery import beat
     from tests.released.celery_app import make_app
 
     known = {task.id for task in queue.list()}
     app = make_app(clock)
-    add, total = app.tasks["shop.add"], app.tasks["shop.total"]
+    add, echo, fail, total = (
+        app.tasks[f"shop.{name}"] for name in ("add", "echo", "fail", "total")
+    )
     results = {
         "completed": add.delay(1, right=2),
-        "typed": app.tasks["shop.echo"].delay(typed_app.CELERY_VALUES),
-        "failed": app.tasks["shop.fail"].delay(),
+        "typed": echo.delay(typed_app.CELERY_VALUES),
+        "failed": fail.delay(),
         "retrying": app.tasks["shop.flaky"].delay(),
         "delayed": add.apply_async((2, 3), countdown=600),
         "chain": (add.s(1, 2) | add.s(10).set(countdown=600) | add.s(100)).delay(),
         "group": group(add.s(1, 1), add.s(2, 2).set(countdown=600)).delay().save(),
         "chord": chord([add.s(10, 20), add.s(30, 40).set(countdown=600)], total.s()).delay(),
+        "failed chord": chord([echo.s(1), fail.s()], total.s()).delay(),
         "revoked": add.delay(0, 0),
     }
     results["revoked"].revoke()
     app.worker.drain()
     results["pending"] = add.delay(3, 4)
-    app.worker.declare_schedules()
+    results["hidden"] = echo.apply_async(["secret"], argsrepr="('***',)")
+    results["pickled"] = echo.apply_async([typed_app.CELERY_VALUES], serializer="pickle")
+    with beat.ticking(app):  # which stores the time from which each entry counts
+        app.worker.declare_schedules()
     queue.schedules.disable("beat-disabled")
     queue.schedules.plan()
 
@@ -438,6 +512,18 @@ def objects_in(other_store):
         microseconds = round(listed.modified.timestamp() * 1e6)
         objects[listed.key] = [stored.etag, microseconds, stored.body.decode()]
     return objects
+
+
+def leave_a_row_for(other_queue):
+    """Return, as SQL, a database whose outbox has one row, which names a queue's store."""
+    from buquet.contrib.sqlalchemy import Outbox, submit_on_commit
+
+    engine = sa.create_engine("sqlite://")
+    outbox = Outbox(sa.MetaData())
+    outbox.table.create(engine)
+    with engine.begin() as connection, Session(connection) as session:
+        submit_on_commit(("letter", "addressed"), session=session, queue=other_queue, outbox=outbox)
+        return list(connection.connection.iterdump())
 
 
 def back_up_a_pause():
@@ -471,9 +557,11 @@ def fill_a_bucket():
         worker.drain()
         bucket.cancel(submit_mail("cancelled"))  # its record has the entry in its key
         submit_mail("pending")
+        site = leave_a_row_for(bucket)
         bucket.close()
 
         return {
+            "site": site,
             "objects": objects_in(bucket.store),
             "tasks": {task.input["name"]: plain(task) for task in bucket.list()},
             "reported": plain({"now": bucket.store.latest(), "since": since}),
@@ -517,16 +605,43 @@ def fill_a_postgres_table():
         use_a_postgres_queue(queue)
         command = [postgres_programs() / "pg_dump", "--schema-only", "--no-owner", server.url()]
         dump = subprocess.check_output(command, text=True)
+        table = "buquet_queue.buquet"
         rows = database.execute(
-            "SELECT key, etag, (extract(epoch FROM modified) * 1e6)::bigint, body FROM buquet"
+            f"SELECT key, etag, (extract(epoch FROM modified) * 1e6)::bigint, body FROM {table}"
         )
         reported = {"now": queue.store.latest(), "schedules": list(queue.schedules)}
         return {
-            "schema": re.findall(r"^(?:CREATE|ALTER) [^;]+", dump, re.MULTILINE),
+            "table": table,
+            "port": server.port,
+            "site": leave_a_row_for(queue),
+            "schema": re.findall(r"^(?:CREATE|ALTER|GRANT|REVOKE) [^;]+", dump, re.MULTILINE),
             "objects": {key: [etag, modified, body.decode()] for key, etag, modified, body in rows},
             "tasks": {task.input["name"]: plain(task) for task in queue.list()},
             "reported": plain(reported | {"paused": queue.paused()}),
         }
+
+
+def die_before_deletes(_connection, _cursor, sql, *_):
+    if sql.startswith("DELETE"):
+        raise Crash
+
+
+def add_rows_of_batches(engine, outbox):
+    """Return the database as SQL with these rows, and the ids that their caller was promised."""
+    # Only in a Flask app does `submit_many` wait for a session.
+    from buquet.contrib.flask import Buquet
+
+    app = Flask("shop")
+    app.config.update(BUQUET_URL="memory:", BUQUET_CLOCK=clock)
+    with engine.connect() as connection, app.app_context():
+        connection.begin()
+        session = scoped_session(sessionmaker(connection))
+        tasks = Buquet()
+        tasks.init_app(app, sessions=[session], outbox=outbox)
+        session.execute(outbox.table.update().where(sa.false()).values(error=""))  # a write
+        promised = submit_batches(tasks)
+        # The end of the app's context removes these rows.
+        return list(connection.connection.iterdump()), promised
 
 
 def leave_rows_in_the_sqlalchemy_outbox():
@@ -542,14 +657,11 @@ def leave_rows_in_the_sqlalchemy_outbox():
     def call(session, task):
         return submit_on_commit(task, session=session, queue=shop, outbox=outbox)
 
-    def no_deletes(_connection, _cursor, sql, *_):
-        if sql.startswith("DELETE"):
-            raise Crash
-
     # The task ends and frees its key, so only the receipt shows that this row is done.
-    sa.event.listen(engine, "before_cursor_execute", no_deletes)
+    sa.event.listen(engine, "before_cursor_execute", die_before_deletes)
     with suppress(Crash), Session(engine) as session, session.begin():
         call(session, ("letter", "stored", {"unique": "stored"}))
+    sa.event.remove(engine, "before_cursor_execute", die_before_deletes)
     worker = Worker(shop)
     worker.task("letter")(lambda input: None)
     worker.drain()
@@ -582,15 +694,17 @@ def leave_rows_in_the_sqlalchemy_outbox():
         promised |= {name: call(session, task) for name, task in MIXED_CALLS.items()}
         for task in ORDERED_CALLS:
             call(session, task)
+        promised["open options"] = call(session, ("reminder", "row"))
 
-    with closing(sqlite3.connect("shop.db")) as database:
-        return {
-            "site": list(database.iterdump()),
-            "promised": promised,
-            "objects": objects_in(shop.store),
-            "tasks": {task.input: plain(task) for task in shop.list()},
-            "reported": plain({"now": clock.now()}),
-        }
+    site, batch_ids = add_rows_of_batches(engine, outbox)
+
+    return {
+        "site": site,
+        "promised": promised | batch_ids,
+        "objects": objects_in(shop.store),
+        "tasks": {task.input: plain(task) for task in shop.list()},
+        "reported": plain({"now": clock.now()}),
+    }
 
 
 def crash_halfway():
@@ -651,6 +765,9 @@ def record():
     resubmit_a_scheduled_run()
     pass_values_without_annotations()
     pass_mixed_values()
+    return_typed_results()
+    leave_options_open()
+    recordings["deploy"] = remove_schedules()
     ids.update(fill_sequences(queue))
     recordings["bucket"] = fill_a_bucket()
     recordings["postgres"] = fill_a_postgres_table()

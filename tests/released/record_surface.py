@@ -10,6 +10,7 @@ import socket
 import subprocess
 import sys
 import threading
+from annotationlib import Format
 from datetime import timedelta
 from http.client import HTTPConnection
 from importlib import import_module
@@ -37,10 +38,10 @@ PATHS = (
     "buquet.cli.logs.TaskFilter",
     "buquet.contrib.alembic",
     "buquet.contrib.celery.Celery",
+    "buquet.contrib.celery.Loader",
     "buquet.contrib.django.admin.TaskAdmin",
     "buquet.contrib.django.backend.BuquetBackend",
     "buquet.contrib.django.models.Task",
-    "buquet.contrib.django.outbox",
     "buquet.contrib.django.task.BuquetTask",
     "buquet.contrib.django.worker.make_worker",
     "buquet.contrib.flask.Buquet",
@@ -78,7 +79,7 @@ def literal(value):
 def parameters(function):
     """Return [name, kind, default] for each parameter, with `**options: Unpack[…]` spelled out."""
     found = []
-    for each in inspect.signature(function).parameters.values():
+    for each in inspect.signature(function, annotation_format=Format.STRING).parameters.values():
         if unpacked := re.fullmatch(r"Unpack\[([\w.]+)\]", str(each.annotation)):
             options = resolve_name(f"{function.__module__}:{unpacked[1]}")
             found += [[name, "keyword_only", "..."] for name in options.__annotations__]
@@ -136,7 +137,7 @@ def describe(path, value):
 def find(path):
     try:
         return resolve_name(path)
-    except (ImportError, AttributeError):  # the comparison reports it, if a release had it
+    except ImportError, AttributeError:  # the comparison reports it, if a release had it
         return None
 
 
@@ -509,7 +510,7 @@ def set_up_django():
     from django.conf import settings
 
     apps = [f"django.contrib.{name}" for name in ("admin", "auth", "contenttypes")]
-    apps += ["buquet.contrib.django", "buquet.contrib.django.outbox"]
+    apps += ["buquet.contrib.django"]
     backend = {"BACKEND": "buquet.contrib.django.backend.BuquetBackend"}
     settings.configure(INSTALLED_APPS=apps, TASKS={"default": backend})
     django.setup()

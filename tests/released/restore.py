@@ -5,6 +5,7 @@ from contextlib import closing
 from datetime import UTC, datetime
 
 import psycopg
+import sqlalchemy as sa
 from attrs import evolve
 
 from buquet.contrib.postgres import PostgresStore
@@ -46,15 +47,28 @@ def in_sqlite(recorded, clock, path):
     return SqliteStore(path, clock=clock)
 
 
+def database(statements, path):
+    """Create an app's SQLite database, and return an engine for it."""
+    with closing(sqlite3.connect(path)) as file:
+        file.executescript("\n".join(statements))
+    return sa.create_engine(f"sqlite:///{path}", poolclass=sa.pool.NullPool)
+
+
+def table_of(recorded):
+    """Return the name of a PostgreSQL queue's table. Up to 0.13, it was in the default schema."""
+    return recorded.get("table", "public.buquet")
+
+
 def in_postgres(recorded, clock, url):
     """Create and fill the table as the release did, without any of today's code."""
+    table = table_of(recorded)
     with psycopg.connect(url) as database:
         for statement in recorded["schema"]:
             database.execute(statement)
         for key, modified, body in objects(recorded):
             etag = recorded["objects"][key][0]
             database.execute(
-                "INSERT INTO buquet (key, etag, modified, body) VALUES (%s, %s, %s, %s)",
+                f"INSERT INTO {table} (key, etag, modified, body) VALUES (%s, %s, %s, %s)",
                 (key, etag, modified, body),
             )
     return BackdatedPostgresStore(url, clock=clock)

@@ -11,17 +11,7 @@ from tests.released.compatibility import breaks
 from tests.released.record_surface import parameters
 from tests.released.snapshots import load
 
-ALLOWED = {
-    r"buquet schedule add --timezone: default was 'UTC', is None": (
-        "The default is still UTC, except in a Django project, where it is TIME_ZONE."
-    ),
-    r"buquet\.CancelledError: bases lack (HandlerSignal|Exception)": (
-        "`except Exception` swallowed a cancellation. The changelog has the upgrade step."
-    ),
-    r"buquet\.contrib\.celery\.Celery\.Worker: removed": (
-        "It only raised an error. The app now inherits it from Celery, and it starts a worker."
-    ),
-}
+ALLOWED = {}
 """Deliberate changes, as patterns of what `breaks` reports, each with its reason."""
 
 

@@ -12,6 +12,7 @@ from buquet import Limit, Registry
 
 tasks = Registry()
 mixed_tasks = Registry()
+result_tasks = Registry()
 
 
 @dataclass
@@ -98,6 +99,11 @@ def label(id: str, days: list, prices: dict):
 @mixed_tasks.task("thumbnail")
 def thumbnail():
     return BYTES
+
+
+@result_tasks.task("sample")
+def sample(padding=""):
+    return [UNANNOTATED, padding]
 
 
 def prepare_mixed_values():

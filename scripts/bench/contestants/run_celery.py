@@ -200,12 +200,10 @@ TRIALS = {
 }
 
 
-def main(worker_command: str, processes: int, part: float, trials: list[str]) -> None:
+def main(processes: int, part: float, trials: list[str]) -> None:
     """Start a worker, run some trials, and print their figures as JSON."""
     name = Path(__file__).stem
     command = ["celery", f"--app={name}", "worker", f"--concurrency={processes}"]
-    if worker_command == "buquet":
-        command = ["buquet", "worker", f"{name}:app.worker", f"--processes={processes}"]
     with Path("worker.log").open("w") as log:
         worker = psutil.Popen([sys.executable, "-m", *command], stdout=log, stderr=log)
     figures = {}
@@ -228,4 +226,4 @@ def main(worker_command: str, processes: int, part: float, trials: list[str]) ->
 
 
 if __name__ == "__main__":
-    main(sys.argv[1], int(sys.argv[2]), float(sys.argv[3]), sys.argv[4:])
+    main(int(sys.argv[1]), float(sys.argv[2]), sys.argv[3:])

@@ -69,7 +69,7 @@ def test_all_kinds_of_scheduler_and_the_last_release_send_each_run_once(tmp_path
         project.start_celery(*WORKER, "--beat")
         project.await_event("signal", name="worker_ready", number=3)
         await_more_ticks(project)
-        project.start_worker(**old)  # it takes the schedule back, for a moment
+        project.start_worker(**old)
         project.await_event("signal", name="worker_ready", number=4)
         await_more_ticks(project)
 
