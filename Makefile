@@ -9,7 +9,8 @@ DOCS_READY := .venv/.docs-ready
 DOCS_OUT := build/docs
 # A venv that works is kept. Made again by another Python, it would run the old interpreter on the new one's library.
 ENSURE_VENV := { $(BIN)/python -m pip --version >/dev/null 2>&1 || $(PYTHON) -m venv --clear .venv; }
-INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt
+PIP_INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt
+UV_INSTALL := $(BIN)/uv pip install --quiet --python $(BIN)/python --constraint constraints.txt
 IS_FREE_THREADED := $(BIN)/python -c 'import sys, sysconfig; sys.exit(not sysconfig.get_config_var("Py_GIL_DISABLED"))'
 CORES := $(shell $(PYTHON) -c 'import os; print(os.cpu_count() or 1)')
 # One more than there are cores, since many long tests wait for other processes.
@@ -20,39 +21,41 @@ PYTEST := $(BIN)/python -m pytest --numprocesses $(PROCESSES) --dist worksteal
 
 .PHONY: help
 help: ## Show this help
-	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## /{printf "  %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## /{printf "  %-18s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 # buquet alone, so that the demo does not wait for the development tools.
 $(INSTALLED): pyproject.toml constraints.txt buquet/version.py
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 15) and "buquet needs Python 3.15 or newer, this is " + sys.version.split()[0] + ": try make PYTHON=python3.15")'
 	$(ENSURE_VENV)
-	$(INSTALL) --editable .
+	$(PIP_INSTALL) --editable .
 	@touch $@
 
-# pip comes first: the one that Python ships may not know dependency groups.
+# uv installs the development tools in seconds, where pip takes minutes.
 $(TEST_READY): $(INSTALLED)
-	$(INSTALL) pip
-	$(INSTALL) --group test
-	$(IS_FREE_THREADED) || $(INSTALL) --group gil
+	$(PIP_INSTALL) uv
+	$(UV_INSTALL) --group test
+	$(IS_FREE_THREADED) || $(UV_INSTALL) --group gil
 	@touch $@
 
 # These need the test group too, since mypy and the API reference import Django and Flask.
 $(LINT_READY) $(DOCS_READY): .venv/.%-ready: $(TEST_READY)
-	$(INSTALL) --group $*
+	$(UV_INSTALL) --group $*
 	@touch $@
 
 $(READY): $(TEST_READY)
-	$(INSTALL) --group dev
+	$(UV_INSTALL) --group dev
 	@touch $@ $(LINT_READY) $(DOCS_READY)
 
 .PHONY: venv
 venv: $(READY) ## Create .venv with everything that development needs
 
 # Does not depend on $(READY), which can't be built while a pin contradicts pyproject.toml.
+# Without the override, the group celery-sites would hold Django back in every environment.
 .PHONY: constraints
 constraints: ## Update constraints.txt from pyproject.toml; UPGRADE=1 renews every pin
-	test -x $(BIN)/uv || { $(ENSURE_VENV) && $(INSTALL) uv; }
-	$(BIN)/uv pip compile --quiet pyproject.toml --all-extras --group dev $(if $(UPGRADE),--upgrade) \
+	test -x $(BIN)/uv || { $(ENSURE_VENV) && $(PIP_INSTALL) uv; }
+	echo django | $(BIN)/uv pip compile --quiet pyproject.toml --override - \
+		--all-extras --group dev --group celery-sites $(if $(UPGRADE),--upgrade) \
 		--universal --python-version 3.15 --no-annotate \
 		--custom-compile-command 'make constraints' --output-file constraints.txt
 
@@ -73,11 +76,24 @@ test: $(TEST_READY) ## Run the quick tests: in memory, on SQLite and on moto
 
 .PHONY: test-long
 test-long: $(READY) ## Run the long tests: processes, servers, simulated fleets, old releases
-	$(PYTEST) -m 'long and not heavy and not main_job and not windows'
+	$(PYTEST) -m 'long and not heavy and not main_job and not windows and not celery_sites'
+
+.PHONY: test-floors
+test-floors: $(TEST_READY) ## Test the integrations with the oldest frameworks that we support
+	scripts/test_floors.sh --numprocesses $(PROCESSES) --dist worksteal
 
 .PHONY: test-heavy
-test-heavy: $(READY) ## Repeat long tests at other sizes and in other combinations
+test-heavy: $(READY) ## Repeat long tests at other sizes and in other combinations, and run the next three
 	$(PYTEST) -m heavy
+	$(MAKE) --keep-going test-old-sqlite test-free-threaded test-windows
+
+.PHONY: test-old-sqlite
+test-old-sqlite: $(TEST_READY) ## Test the store on the oldest SQLite that we support
+	scripts/test_old_sqlite.sh
+
+.PHONY: test-free-threaded
+test-free-threaded: $(TEST_READY) ## Test threads on free-threaded Python from conda-forge
+	scripts/test_free_threaded.sh --numprocesses $(CORES) --dist worksteal
 
 .PHONY: test-windows
 test-windows: $(READY) ## Test under Wine, with Python for Windows from conda-forge
@@ -86,10 +102,6 @@ test-windows: $(READY) ## Test under Wine, with Python for Windows from conda-fo
 .PHONY: main-job
 main-job: $(READY) ## Install the wheel, and expire a late task on SeaweedFS as cron would
 	$(BIN)/python -m pytest tests/test_packaging.py -m main_job --quiet --capture no
-
-.PHONY: matrix
-matrix: $(READY) ## Test other Pythons, Djangos and the lowest versions; ONLY='3.15-6.1 3.11-lowest'
-	scripts/matrix.sh $(ONLY)
 
 .PHONY: fuzz
 fuzz: $(READY) ## Try random inputs for a long time, different ones each time
@@ -141,7 +153,7 @@ bench: $(READY) ## Compare with other queues, which it installs in .bench; takes
 
 .PHONY: cover
 cover: $(READY) ## Run all tests and show the lines that they do not reach
-	$(BIN)/coverage run -m pytest
+	$(BIN)/coverage run -m pytest -m 'not celery_sites'
 	$(BIN)/coverage report
 
 .PHONY: format
@@ -158,7 +170,7 @@ lint: $(LINT_READY) ## Check format, lint, layers and types
 	$(BIN)/mypy
 
 .PHONY: check
-check: lint test test-long test-heavy main-job ## Run the checks and tests, the heavy ones too
+check: lint test test-long test-floors main-job test-heavy ## Run the checks and tests, the heavy ones too
 
 .PHONY: clean
 clean: ## Remove everything that the other commands created

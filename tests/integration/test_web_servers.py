@@ -43,9 +43,10 @@ class Host(NamedTuple):
 GUNICORN = "python -m gunicorn on_{site} --bind 127.0.0.1:{port} --graceful-timeout 3"
 PRELOAD = "--preload --workers 2"
 # Without --threads, with which uWSGI 2.0.21 may hang in the reload of any app.
+# Without --binary-path, a reload starts the Python that the virtual environment links to.
 UWSGI = (
-    "uwsgi_python3 --module on_{site} --http-socket 127.0.0.1:{port} --master "
-    "--need-app --die-on-term --disable-logging"
+    "uwsgi --module on_{site} --http-socket 127.0.0.1:{port} --master "
+    "--need-app --die-on-term --disable-logging --binary-path python"
 )
 # It gives up a reload if a new process takes five seconds to start, as on a busy machine.
 # If a process is killed during a health check, uvicorn waits out that timeout before it replaces
@@ -75,28 +76,7 @@ IN_TIME, TOO_LATE = 3_600_000, 1  # times to live, in milliseconds
 
 LIBRARIES = {"PYTHONPATH": str(REPO)}
 
-
-@pytest.fixture(scope="module")
-def uwsgi_python():
-    """The Python that uWSGI embeds. It's the system's, whose version may differ from ours."""
-    program = shutil.which("uwsgi_python3")
-    if not program:
-        pytest.skip("There is no uWSGI. Debian: uwsgi-plugin-python3.")
-    return Path(program).with_name("python3")
-
-
-@pytest.fixture(scope="module")
-def uwsgi_libraries(uwsgi_python, tmp_path_factory):
-    folder = tmp_path_factory.mktemp("uwsgi")
-    install = "-m uv pip install --quiet --constraint constraints.txt --requirement pyproject.toml"
-    extras = [f"--extra={each}" for each in ("django", "flask", "postgres")]
-    where = ["--python", uwsgi_python, "--target", folder]
-    subprocess.run([sys.executable, *install.split(), *extras, *where], cwd=REPO, check=True)
-    return {"PYTHONPATH": os.pathsep.join([str(REPO), str(folder)])}
-
-
-def libraries_for(name, request):
-    return request.getfixturevalue("uwsgi_libraries") if name.startswith("uwsgi") else LIBRARIES
+PROGRAMS = {"python": sys.executable, "uwsgi": Path(sys.executable).with_name("pyuwsgi")}
 
 
 class Server:
@@ -105,7 +85,7 @@ class Server:
     def __init__(self, host, site, folder, environment):
         [self._port] = free_ports(1)
         command = host.command.format(site=site, port=self._port).split()
-        self._command = [sys.executable if each == "python" else each for each in command]
+        self._command = [PROGRAMS.get(each, each) for each in command]
         self._host, self._folder, self._environment = host, folder, environment
         self._numbers = count()
         self._answerers, self._parents = set(), set()
@@ -251,7 +231,7 @@ def test_each_acknowledged_task_finishes_once(name, store, request, tmp_path):
         env, options = s3.env | {"BUQUET_URL": s3.url()}, {"endpoint_url": s3.endpoint}
     elif store == "postgres":
         env = {"BUQUET_URL": request.getfixturevalue(store).create_database()}
-    env |= libraries_for(name, request) | {"HOME": str(tmp_path)}
+    env |= LIBRARIES | {"HOME": str(tmp_path)}
 
     site = host.sites[store == "seaweed"]
     with closing(Server(host, site, folder, os.environ | env)) as server:
@@ -286,12 +266,11 @@ def test_each_acknowledged_task_finishes_once(name, store, request, tmp_path):
     ("name", "rows"),
     [("gunicorn-sync", 400), ("gunicorn-gevent", 40), ("uwsgi-master", 40)],
 )
-def test_a_view_submits_many_tasks_on_commit(name, rows, seaweed, request, tmp_path):
-    libraries = libraries_for(name, request)
+def test_a_view_submits_many_tasks_on_commit(name, rows, seaweed, tmp_path):
     folder = shutil.copytree(Path(__file__).with_name("shop"), tmp_path / "shop")
     (folder / "imports").mkdir()
     url = seaweed.url()
-    env = os.environ | seaweed.env | libraries | {"BUQUET_URL": url, "HOME": str(tmp_path)}
+    env = os.environ | seaweed.env | LIBRARIES | {"BUQUET_URL": url, "HOME": str(tmp_path)}
 
     with closing(Server(HOSTS[name], "django", folder, env)) as server:
         server.start()
@@ -438,14 +417,16 @@ os._exit(0)
 """
 
 
-@pytest.mark.parametrize("flags", [[], ["--enable-threads"]])
-def test_a_worker_refuses_a_thread_that_uwsgi_would_not_run(flags, uwsgi_libraries, tmp_path):
-    env = os.environ | uwsgi_libraries
-    command = ["uwsgi_python3", "--socket", tmp_path / "socket", "--eval", EMBEDDED, *flags]
+@pytest.mark.parametrize("has_threads", [False, True])
+def test_a_worker_refuses_a_thread_that_uwsgi_would_not_run(has_threads, tmp_path):
+    # Our uWSGI always enables threads, so the test sets what an older one reports without the flag.
+    program = f"import uwsgi; uwsgi.has_threads &= {has_threads}{EMBEDDED}"
+    env = os.environ | LIBRARIES
+    command = [PROGRAMS["uwsgi"], "--socket", tmp_path / "socket", "--eval", program]
 
     done = subprocess.run(command, env=env, capture_output=True, text=True, check=True, timeout=60)
 
-    assert ("start uWSGI with --enable-threads" in done.stderr) == (not flags)
+    assert ("start uWSGI with --enable-threads" in done.stderr) == (not has_threads)
 
 
 ISOLATING = """
@@ -460,14 +441,12 @@ os._exit(0)
 """
 
 
-def test_isolated_handlers_run_under_uwsgi_with_the_flag_of_the_manual(
-    uwsgi_python, uwsgi_libraries, tmp_path
-):
+def test_isolated_handlers_run_under_uwsgi_with_the_flag_of_the_manual(tmp_path):
     cases = (ROOT / "docs/edge-cases.md").read_text("utf-8").split("\n- ")
     [case] = [each for each in cases if each.startswith("Under uWSGI, `worker.start()`")]
     flags = re.findall(r"`(--[a-z-]+)`", case)
-    command = ["uwsgi_python3", "--socket", "socket", "--eval", ISOLATING, *flags, uwsgi_python]
-    env = os.environ | uwsgi_libraries | {"BUQUET_URL": "sqlite:///queue.db"}
+    command = [PROGRAMS["uwsgi"], "--socket", "socket", "--eval", ISOLATING, *flags, sys.executable]
+    env = os.environ | LIBRARIES | {"BUQUET_URL": "sqlite:///queue.db"}
 
     done = subprocess.run(
         command, cwd=tmp_path, env=env, capture_output=True, text=True, check=False, timeout=60

@@ -2,12 +2,9 @@
 
 import json
 import re
-import shutil
 import subprocess
 import sys
 from pathlib import Path
-
-import pytest
 
 from tests.typed import consumer, mistakes
 
@@ -46,12 +43,9 @@ def test_a_type_checker_finds_each_mistake_and_nothing_else() -> None:
 
 
 def test_pyright_finds_the_same_mistakes() -> None:
-    program = shutil.which("pyright")
-    if program is None:
-        pytest.skip("there is no pyright: npm install --global pyright")
-
     options = ["--outputjson", "--pythonpath", sys.executable, str(Path(consumer.__file__).parent)]
-    run = subprocess.run([program, *options], capture_output=True, text=True, check=False)
+    command = [sys.executable, "-m", "pyright", *options]
+    run = subprocess.run(command, capture_output=True, text=True, check=False)
     reported = json.loads(run.stdout)["generalDiagnostics"]
 
     found = {(Path(each["file"]).stem, each["range"]["start"]["line"] + 1) for each in reported}

@@ -270,7 +270,8 @@ def test_each_signal_comes_once_with_the_result_as_it_is_then(
     bad = ("finished", BuquetBackend, "FAILED", TaskStatus.FAILED)
     assert seen == [enqueued, started, good, enqueued, started, started, bad]
     package = BaseTaskBackend.__module__.removesuffix(".backends.base")
-    (told,) = [each for each in caplog.records if each.name == package and each.exc_info]
+    # Django 6.0.0 logs a success with `exc_info=(None, None, None)`.
+    (told,) = [each for each in caplog.records if each.name == package and any(each.exc_info or ())]
     assert told.exc_info is not None
     assert told.exc_info[0] is shop.NoStock
 

@@ -2,12 +2,18 @@
 
 import os
 from collections.abc import Generator
+from importlib.util import find_spec
 
 import pytest
 
 IS_STRICT = os.environ.get("STRICT_SKIPS") == "1"
 
 Report = pytest.TestReport | pytest.CollectReport
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    if item.get_closest_marker("celery_sites") and not find_spec("django_celery_beat"):
+        pytest.skip("This environment lacks the group celery-sites: run `make test-floors`.")
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)

@@ -4,7 +4,7 @@ import pytest
 
 from tests.contrib.celery.processes.comparison import SIDES, project_on
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.celery_sites]
 
 WORKER = ("worker", "--without-mingle", "--without-gossip", "-c1")
 

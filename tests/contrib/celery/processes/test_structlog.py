@@ -2,13 +2,12 @@
 
 import pytest
 
-from tests.contrib.celery.processes.comparison import project_on
-from tests.support.marks import heavy
+from tests.contrib.celery.processes.comparison import SIDES, project_on
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.celery_sites]
 
 
-@pytest.mark.parametrize("side", [heavy("redis"), "buquet"])
+@pytest.mark.parametrize("side", SIDES)
 def test_task_has_the_logging_context_of_its_caller(tmp_path, side):
     with project_on(side, tmp_path, "structured_logs") as project:
         project.start_celery("worker", "-c1")
