@@ -11,13 +11,16 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-lazy import msvcrt
-lazy import select
-lazy import termios
-lazy import tty
 
 from buquet.clock import SystemClock
 from buquet.errors import ConfigurationError
+
+if sys.platform == "win32":
+    import msvcrt
+else:
+    lazy import select
+    lazy import termios
+    lazy import tty
 
 _IS_WINDOWS = sys.platform == "win32"
 

@@ -4,7 +4,7 @@ import inspect
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from contextvars import ContextVar
 from types import FrameType
 from typing import Any
@@ -103,8 +103,6 @@ def is_in_atomic_block() -> bool:
     """Return whether this thread, or the one that it works for, is inside Django's `atomic`."""
     connections: Any = getattr(sys.modules.get("django.db"), "connections", None)
     # Until Django has read its databases, `all` would load the settings, or fail without them.
-    if "settings" in getattr(connections, "__dict__", ()):
-        with suppress(TypeError):  # Django before 4.1
-            if any(each.in_atomic_block for each in connections.all(initialized_only=True)):
-                return True
-    return is_caller_in_atomic.get()
+    has_databases = "settings" in getattr(connections, "__dict__", ())
+    opened = connections.all(initialized_only=True) if has_databases else ()
+    return any(each.in_atomic_block for each in opened) or is_caller_in_atomic.get()

@@ -20,7 +20,7 @@ s3 = open_store("s3://bucket", endpoint_url="http://127.0.0.1:9")
 inherited = connections()
 is_child = ctypes.PyDLL(None).fork() == 0
 if is_child and sys.argv[2] == "the child's hooks":
-    _imp.acquire_lock()  # which the next call releases, from Python 3.13 on
+    _imp.acquire_lock()  # which the next call releases
     ctypes.pythonapi.PyOS_AfterFork_Child()
 own = connections()
 if not is_child:

@@ -40,6 +40,7 @@ def test_page_names_every_task_option():
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("each_lazy_imports_mode")
 def test_two_variables_move_an_unchanged_app(folder):
     module = folder / "jobs.py"
     unchanged = module.read_text().replace(
@@ -62,6 +63,7 @@ def test_two_variables_move_an_unchanged_app(folder):
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("each_lazy_imports_mode")
 def test_first_app_runs_and_is_swept_from_cron(folder):
     send = "from jobs import add; add.delay(1, 2); add.apply_async((3, 4), expires=0)"
     python(folder, "-c", send)
@@ -85,6 +87,7 @@ def test_example_of_a_test_passes(folder):
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("each_lazy_imports_mode")
 def test_flask_example_serves_celerys_tasks(folder):
     with (folder / "shop.py").open("a") as file:
         file.write("\n@celery_app.task\ndef hello(): return 'hello'\n")

@@ -207,6 +207,7 @@ def test_promised_api_examples_run_verbatim(
     assert {"process_event", "quick_task", "send_email"} <= left
 
 
+@pytest.mark.usefixtures("each_lazy_imports_mode")
 def test_the_program_and_the_commands_of_the_readme_run_as_they_stand(tmp_path: Path) -> None:
     program, _ = blocks(README, "python")
     (commands,) = [each for each in blocks(README, "sh") if "python tasks.py" in each]
@@ -239,6 +240,7 @@ def test_the_program_and_the_commands_of_the_readme_run_as_they_stand(tmp_path: 
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("each_lazy_imports_mode")
 def test_the_readmes_cron_line_expires_a_task_of_its_django_site(tmp_path):
     (tmp_path / "shop").mkdir()
     (tmp_path / "shop/tasks.py").write_text(blocks(README, "python")[1])
@@ -291,7 +293,7 @@ OTHERS = [path for path in DOCUMENTS if path not in ELSEWHERE and blocks(path, "
 def closing_databases() -> Iterator[None]:
     """Close the SQLite connections that an example opens, as the end of its script would.
 
-    Since Python 3.13 an open one warns when it is collected, which fails whichever test runs then.
+    An open one warns when it is collected, which fails whichever test runs then.
     """
     plain_connect = sqlite3.connect
 

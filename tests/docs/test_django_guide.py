@@ -27,6 +27,7 @@ buquet worker mysite.worker:worker --burst
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("each_lazy_imports_mode")
 def test_example_site_behaves_as_documented(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, moto: S3Server
 ) -> None:
@@ -37,7 +38,8 @@ def test_example_site_behaves_as_documented(
     monkeypatch.chdir(tmp_path)
     for command in re.findall(r"(?:django-admin|manage\.py) (.*)", start):
         call_command(*shlex.split(command, comments=True))
-    steps = ["from mysite.worker import worker"]
+    # That module sets up Django, which the other steps need even if imports are lazy.
+    steps = ["worker = __import__('mysite.worker').worker.worker"]
     from_celery = python_under(MIGRATING, "Moving a Django project from Celery")
     for code in [*blocks(PAGE, "python"), *from_celery]:
         if name := re.match(r"# (\w+/\w+\.py)\n", code):

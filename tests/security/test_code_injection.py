@@ -16,9 +16,9 @@ CALLS = {"eval", "exec", "compile", "__import__", "system", "popen", "import_mod
 LOADERS = {
     "buquet/contrib/django/compat.py": {"import_module"},  # Django's own, by fixed names
     "buquet/contrib/django/loading.py": {"import_module"},  # ROOT_URLCONF of the settings
-    "buquet/lazy.py": {"import_module"},  # only modules of this package
     "buquet/process/loading.py": {"import_module"},
     "buquet/process/isolated.py": {"import_module"},
+    "buquet/worker/execute/lazy_imports.py": {"import_module"},  # what import statements name
     "buquet/worker/execute/isolation/blueprint.py": {"import_module"},
 }
 """What imports the module that is named on the command line, or in a child those of its worker."""

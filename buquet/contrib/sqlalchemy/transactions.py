@@ -13,7 +13,7 @@ from sqlalchemy.engine import Connection
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.orm import ORMExecuteState, Session, SessionTransaction, scoped_session
 
-from buquet.client.capture import Captured, capture, require_prepared, store
+from buquet.client.capture import Captured, capture, require_prepared
 from buquet.client.intake import NewTask
 from buquet.client.on_commit import (
     Call,
@@ -132,10 +132,7 @@ def add_task(
             "submit_on_commit(..., session=sync_session))."
         )
     call = capture(queue, task)
-    if not own.in_transaction() and getattr(own, "autocommit", False):  # nothing will be committed
-        store(queue, call)
-    else:
-        add_call(own, queue, call, outbox, leftovers, needs_commit=True)
+    add_call(own, queue, call, outbox, leftovers, needs_commit=True)
     return call.task_id
 
 

@@ -78,9 +78,8 @@ def sqlite_with_savepoints(sqlite):
 
 @pytest.fixture(scope="module")
 def postgres():
-    driver = "psycopg2" if sqlalchemy.__version__.startswith("1.") else "psycopg"
     with running_postgres() as server:
-        engine = create_engine(f"postgresql+{driver}://postgres@127.0.0.1:{server.port}/postgres")
+        engine = create_engine(f"postgresql+psycopg://postgres@127.0.0.1:{server.port}/postgres")
         Base.metadata.create_all(engine)
         yield engine
         engine.dispose()

@@ -50,9 +50,8 @@ POOL_OF_ONE = {"poolclass": sa.pool.QueuePool, "pool_size": 1, "max_overflow": 0
 @pytest.fixture(scope="module", params=["sqlite", "postgres", "mariadb"])
 def database(request, tmp_path_factory):
     if request.param == "postgres":
-        driver = "psycopg2" if sa.__version__.startswith("1.") else "psycopg"
         with postgres_server() as server:
-            yield server.url().replace("postgresql", f"postgresql+{driver}")
+            yield server.url().replace("postgresql", "postgresql+psycopg")
     elif request.param == "mariadb":
         with running_mariadb():
             yield f"mysql+pymysql:///site?unix_socket={connections.settings['mariadb']['HOST']}"

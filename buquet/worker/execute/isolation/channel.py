@@ -191,7 +191,7 @@ class _Unpickler(pickle.Unpickler):
 def name_of(value: object) -> str:
     """Return the dotted name of a function, or of an object's class, as the worker knows it."""
     is_code = inspect.isroutine(value) or inspect.isclass(value)
-    # Any object with `__get__` counts as a routine, as a `partial` does since Python 3.14.
+    # Any object with `__get__` counts as a routine, as a `partial` does.
     named: Any = value if is_code and hasattr(value, "__qualname__") else type(value)
     name = f"{getattr(named, '__module__', '')}.{named.__qualname__}"
     return name.replace(CHILD_MAIN_MODULE_NAME, "__main__")

@@ -2,7 +2,6 @@
 
 import json
 
-import celery
 import pytest
 from psycopg.conninfo import conninfo_to_dict
 
@@ -12,17 +11,16 @@ from tests.support.postgres import postgres_server
 
 pytestmark = pytest.mark.long
 
-if celery.VERSION >= (5, 4):
 
-    @pytest.mark.parametrize(
-        ("module", "task", "variables"),
-        [("untouched", "add", LOADER), ("proj.shell", "tasks.add", {})],
-    )
-    def test_tasks_have_delay_on_commit(tmp_path, module, task, variables):
-        with Project(tmp_path, module, **variables) as project:
-            project.evaluate(f"{task}.delay_on_commit(2, 3)")
+@pytest.mark.parametrize(
+    ("module", "task", "variables"),
+    [("untouched", "add", LOADER), ("proj.shell", "tasks.add", {})],
+)
+def test_tasks_have_delay_on_commit(tmp_path, module, task, variables):
+    with Project(tmp_path, module, **variables) as project:
+        project.evaluate(f"{task}.delay_on_commit(2, 3)")
 
-            assert [task.status for task in project.queue.list()] == ["pending"]
+        assert [task.status for task in project.queue.list()] == ["pending"]
 
 
 def test_expiries_are_reported_after_the_database_has_restarted(tmp_path):
