@@ -9,8 +9,7 @@ from buquet.core.calls import queue_in_type, type_in_queue, without_queue
 from buquet.core.records import WorkerRecord
 
 MAX_PLAIN_TYPES = 100
-"""A record with more types is packed. Version 0.13 then takes it to serve no type that names a
-queue, so its workers leave it no share of those tasks."""
+"""A record with more types is packed."""
 
 _KEY = "types_in_queues"
 

@@ -164,7 +164,7 @@ PLANTED_FAULTS = [
         task_type="rare",
     ),
     caught(
-        "workers of older releases are relied on",
+        "workers with another poll_max are relied on",
         roster._watches,
         _with_peers_taken_for(poll_max=5),
         test_worker_does_not_rely_on_peers_with_different_poll_max,

@@ -150,13 +150,17 @@ def test_malformed_batch_does_not_block_other_tasks(world: World, queue: Queue, 
 RAW = {
     "nothing": lambda body: b"",
     "not JSON": lambda body: b"\x00\xff",
-    "NaN": lambda body: body.replace(b'"due":', b'"extra":NaN,"due":'),
-    "a number beyond all floats": lambda body: body.replace(b'"due":', b'"extra":1e999,"due":'),
+    "NaN": lambda body: body.replace(b'"requires":', b'"extra":NaN,"requires":'),
+    "a number beyond all floats": lambda body: body.replace(
+        b'"requires":', b'"extra":1e999,"requires":'
+    ),
     "an integer that Python does not read": lambda body: body.replace(
-        b'"due":', b'"extra":' + b"9" * 5000 + b',"due":'
+        b'"requires":', b'"extra":' + b"9" * 5000 + b',"requires":'
     ),
     "brackets without end": lambda body: b"[" * 1_000_000,
-    "the same field twice": lambda body: body.replace(b'"due":', b'"due":"soon","due":'),
+    "the same field twice": lambda body: body.replace(
+        b'"requires":', b'"requires":"soon","requires":'
+    ),
     "megabytes of spaces": lambda body: body + b" " * 8_000_000,
     "half of itself": lambda body: body[: len(body) // 2],
 }

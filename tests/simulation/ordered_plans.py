@@ -288,7 +288,7 @@ def _borrowed(plan: Plan, chance: Random) -> Plan:
         order = chance.choice(["a", "b", "abc"])
         return evolve(act, what="submit_many", scripts=scripts[:8], order=order)
 
-    # Earlier versions can't read an ordered batch at all.
+    # Format 2 has no `requires`, which an ordered batch needs.
     actors = tuple(
         evolve(each, acts=tuple(map(ordered, each.acts)), is_old=False) for each in base.actors
     )

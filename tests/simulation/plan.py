@@ -142,7 +142,7 @@ class Actor:
     """Whether its handlers have the options in `declaring.OPTIONS`."""
     code: str = ""
     """Whether its app `declares` a schedule, has `removed` it, `imports less`, `takes over` that of
-    another app, or declares it and is `silent` about that, as 0.13 is."""
+    another app, or declares it and is `silent` about that, as a drain is."""
     types: tuple[str, ...] = ("job", "mail")
     sweeps: bool = True
     grace: float = 5.0

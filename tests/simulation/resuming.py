@@ -57,7 +57,8 @@ def with_unknown_progress(new: Task, old: Task) -> Task:
     """Give a task its earlier progress as an unknown field, which is how 0.5 keeps it."""
     if old.last_progress is None:
         return new
-    return changed(new, extra={"last_progress": json.loads(encode_task(old))["last_progress"]})
+    stored = json.loads(encode_task(old))["last_progress"] | {"version": old.version}
+    return changed(new, extra={"last_progress": stored})
 
 
 def work_in_steps(server: Witness, context: TaskContext, seconds: float) -> None:

@@ -704,7 +704,7 @@ def _wrong_with(batch: Batch, now: datetime, lead: timedelta) -> str:
 
 
 def _is_followed_up(old: Batch | None, new: Batch, left: list[Task]) -> bool:
-    """Tell whether these are a task and one follow-up, which waits, hidden from old readers."""
+    """Tell whether these are a task and one follow-up, in a batch that requires that feature."""
     first, last = left[0], left[-1]
     was_waiting = old is not None and [each.id for each in old.unfinished] == [first.id, last.id]
     is_debounced = first.status is TaskStatus.RUNNING and "debounce" in last.input

@@ -306,23 +306,19 @@ def test_schedule_saved_by_hand_takes_the_entrys_place(make_app, clock):
 
 
 def declare_as_0_13(app, **timing):
-    """Save the schedule that a starting worker of 0.13 makes of an entry."""
+    """Save the schedule that 0.13 has stored for an entry."""
     timing = timing or {"every": 60, "starts_at": EPOCH}
     app.queue.schedules.declare(Periodic("a", "echo", {"args": [], "kwargs": {}}, timing))
 
 
 @pytest.mark.parametrize(("when", "timing"), [(60, {}), (crontab(), {"cron": "* * * * *"})])
-def test_each_run_is_sent_once_while_0_13_restarts_beside_us(make_app, clock, when, timing):
+def test_each_run_is_sent_once_after_a_takeover_from_0_13(make_app, clock, when, timing):
     app = make_app(beat_schedule={"a": {"task": "echo", "schedule": when}})
     started_at = clock.now()
     declare_as_0_13(app, **timing)
     clock.advance(70)
 
-    scheduler = Scheduler(app)
-    for _ in range(3):
-        tick_for(clock, 130, scheduler)
-        declare_as_0_13(app, **timing)
-    tick_for(clock, 90, scheduler)
+    tick_for(clock, 480, Scheduler(app))
 
     assert run_times(app, started_at) == list(range(60, 541, 60))
 

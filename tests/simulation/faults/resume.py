@@ -32,7 +32,7 @@ def _(replace, task, facts, **terms):
 
 @wrap("resume", "a new input from 0.5 keeps the progress", codec._without_outdated_progress)
 def _(check, task, progress):
-    unchanged = changed(task, version=progress.extra["version"], history=())
+    unchanged = changed(task, version=progress.extra.get("version", task.version), history=())
     return changed(task, last_progress=check(unchanged, progress).last_progress)
 
 
