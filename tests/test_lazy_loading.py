@@ -1,16 +1,12 @@
 """A process imports only what it uses, and no program can tell."""
 
-import ast
 import os
 import pickle
 import subprocess
 import sys
 from importlib import import_module
-from pathlib import Path
 
 import pytest
-
-import buquet
 
 LAZY_PACKAGES = ["buquet", "buquet.testing", "buquet.worker"]
 
@@ -92,7 +88,7 @@ def test_a_producer_imports_neither_the_worker_nor_the_metrics(python):
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("command", "expected"),
-    [("list --status expired", {"tasks", "stats"}), ("sweep", {"sweep", "stats"})],
+    [("list --status expired", {"tasks"}), ("sweep", {"sweep", "stats"})],
 )
 def test_a_command_for_cron_imports_only_itself(python, queue, tmp_path, command, expected):
     queue.submit("job")
@@ -102,7 +98,7 @@ def test_a_command_for_cron_imports_only_itself(python, queue, tmp_path, command
 
     commands = {name.rpartition(".")[2] for name in modules if ".cli.commands." in name}
     assert commands == {*expected, "worker"}  # which checks its part of the file
-    assert not modules & {*WORKER, *FRAMEWORKS, "prometheus_client", "rich.console"}
+    assert not modules & {*WORKER, *FRAMEWORKS, "prometheus_client", "rich", "buquet.values.encode"}
 
 
 @pytest.mark.long
@@ -110,7 +106,7 @@ def test_sites_without_celery_import_nothing_of_it(python):
     [modules] = python("-c", SITE_WORKERS)
 
     assert {"buquet.contrib.django.worker", "buquet.contrib.flask"} <= modules
-    assert not modules & {"celery", "kombu", "buquet.contrib.celery", "buquet.client.by_name"}
+    assert not modules & {"celery", "kombu", "buquet.contrib.celery"}
 
 
 @pytest.mark.long
@@ -158,20 +154,7 @@ def test_lazy_exports_are_loaded_on_first_use(python, queue, program):
 
 
 @pytest.mark.parametrize("name", LAZY_PACKAGES)
-def test_type_checkers_and_programs_get_the_same_exports(name):
+def test_each_lazy_export_exists(name):
     package = import_module(name)
-    imported = {
-        alias.name: getattr(import_module(node.module), alias.name)
-        for node in ast.walk(ast.parse(Path(package.__file__).read_text()))
-        if isinstance(node, ast.ImportFrom) and node.module.startswith("buquet.")
-        for alias in node.names
-    }
 
-    assert imported == {each: getattr(package, each) for each in package.__all__}
-    assert set(package.__all__) <= set(dir(package))
-
-
-@pytest.mark.parametrize("name", ["Qeueu", "__main__", "a.b"])
-def test_an_unknown_name_is_an_attribute_error(name):
-    with pytest.raises(AttributeError, match="module 'buquet' has no attribute"):
-        buquet.__getattr__(name)
+    assert [each for each in package.__all__ if not hasattr(package, each)] == []

@@ -37,6 +37,9 @@ def is_left_out(module: str) -> bool:
     main = getattr(sys.modules.get("__main__"), "__dict__", {})
     if not module or module in sys.modules or module == module_name(main):
         return False
+    parent = sys.modules.get(module.rpartition(".")[0])
+    if parent and not hasattr(parent, "__path__"):  # only a package has modules
+        return False
     name, *parts = module.split(".")
     try:
         spec = find_spec(name)

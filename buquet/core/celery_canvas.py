@@ -9,10 +9,10 @@ from typing import Any, NamedTuple
 
 from attrs import field, frozen
 
-from buquet.core import celery_calls
 from buquet.core.calls import CELERY_PREFIX
-from buquet.core.celery_calls import Arguments, as_dict, as_list, call_of, id_of, is_join
 from buquet.core.model import Task
+lazy from buquet.core import celery_calls
+lazy from buquet.core.celery_calls import Arguments, as_dict, as_list, call_of, id_of, is_join
 
 _REPR_OPTIONS = ("argsrepr", "kwargsrepr")
 _MAX_NESTING = 50

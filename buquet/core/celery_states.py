@@ -6,10 +6,10 @@ output, the data of its progress, or part of a note.
 
 from typing import Any
 
-from buquet.core import celery_calls
-from buquet.core.celery_calls import as_dict, as_list, unpacked, value_text
 from buquet.core.model import Task, TaskStatus, without_unread_payloads
 from buquet.core.records import Progress
+lazy from buquet.core import celery_calls
+lazy from buquet.core.celery_calls import as_dict, as_list, unpacked, value_text
 
 State = dict[str, Any]
 

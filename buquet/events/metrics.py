@@ -15,12 +15,12 @@ from prometheus_client import Counter, Gauge, Histogram, Metric
 from prometheus_client.metrics import MetricWrapperBase
 
 from buquet.concurrency.fork import Forkable, watch_forks
-from buquet.core.backlog import Backlog
 from buquet.core.commit import Commit
 from buquet.core.index import entry_of
 from buquet.core.model import Batch, Revision, Task
 from buquet.core.records import WorkerRecord
-from buquet.core.timing import run_time
+lazy from buquet.core.backlog import Backlog
+lazy from buquet.core.timing import run_time
 
 _Activity = Literal["start", "heartbeat", "poll", "sweep"]
 _SweepResult = Literal["done", "skipped"]

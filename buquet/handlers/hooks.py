@@ -9,7 +9,7 @@ from typing import Any, Protocol
 from attrs import define, field
 
 from buquet.errors import ConfigurationError
-from buquet.values.function import signature_of
+lazy from buquet.values.function import signature_of
 
 Hook = Callable[..., object]
 

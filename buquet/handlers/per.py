@@ -14,7 +14,7 @@ from uuid import UUID
 
 from buquet.errors import InvalidOptions
 from buquet.handlers.parameters import is_required
-from buquet.values.function import signature_of
+lazy from buquet.values.function import signature_of
 
 Per = str | Callable[..., object]
 """The name of an argument, or a function that takes arguments by name."""

@@ -9,9 +9,9 @@ from attrs import evolve, frozen
 from buquet.core import codec, keys, slots
 from buquet.core.slots import Holder, LimitRecord
 from buquet.ledger.compare_and_set import PacedTries
-from buquet.ledger.shared_records import read_record, write_record
 from buquet.ledger.worker_records import WorkerRecords
 from buquet.store import Store
+lazy from buquet.ledger.shared_records import read_record, write_record
 
 logger = logging.getLogger(__name__)
 

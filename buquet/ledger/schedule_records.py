@@ -8,12 +8,12 @@ from attrs import define, field, frozen
 
 from buquet.concurrency.shield import shielded
 from buquet.core import codec, keys
-from buquet.core.owners import Owners
 from buquet.core.schedule import Schedule
 from buquet.errors import DamagedObject
 from buquet.ledger.compare_and_set import Lost, PacedTries, put_if_unchanged
-from buquet.ledger.shared_records import read_record, write_record
 from buquet.store import Listed, Store, walk
+lazy from buquet.core.owners import Owners
+lazy from buquet.ledger.shared_records import read_record, write_record
 
 logger = logging.getLogger(__name__)
 

@@ -4,12 +4,12 @@ from collections.abc import Callable
 
 from buquet.concurrency.shield import shielded
 from buquet.core import codec
-from buquet.core.owners import Owners
 from buquet.core.records import Control
 from buquet.core.slots import LimitRecord
 from buquet.errors import DamagedObject
 from buquet.ledger.compare_and_set import Lost, PacedTries, put_if_unchanged
 from buquet.store import Store
+lazy from buquet.core.owners import Owners
 
 
 def read_record[T](

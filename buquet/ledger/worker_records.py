@@ -13,12 +13,13 @@ from attrs import define, evolve, field
 from buquet.clock import EPOCH
 from buquet.concurrency.fan_out import act_on_each
 from buquet.concurrency.shield import shielded
-from buquet.core import codec, keys, packed_types
+from buquet.core import codec, keys
 from buquet.core.model import Batch, Task, TaskStatus
 from buquet.core.records import Progress, WorkerRecord
 from buquet.errors import DamagedObject, StoreUnavailable
 from buquet.ledger.compare_and_set import PacedTries, put_if_unchanged
 from buquet.store import Listed, Store, walk
+lazy from buquet.core import packed_types
 
 logger = logging.getLogger(__name__)
 

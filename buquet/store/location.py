@@ -14,10 +14,10 @@ from attrs import evolve, frozen
 from buquet.clock import Clock
 from buquet.errors import ConfigurationError, did_you_mean, in_seconds
 from buquet.store.base import Store
-from buquet.store.memory import MemoryStore
 from buquet.store.names import redacted, url_of
 from buquet.store.plugins import is_plugin_url, known_schemes, open_plugin_store
 from buquet.store.tracebacks import hiding_locals
+lazy from buquet.store.memory import MemoryStore
 lazy from buquet.store.s3.store import S3Store
 lazy from buquet.store.sqlite.store import SqliteStore
 

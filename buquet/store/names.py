@@ -8,7 +8,7 @@ from urllib.parse import parse_qsl, unquote, urlencode, urlsplit
 
 from buquet.errors import ConfigurationError
 from buquet.store.base import Store
-from buquet.store.memory import MemoryStore
+lazy from buquet.store.memory import MemoryStore
 
 OMISSION = "…"
 """Stands for what a name leaves out. Several stores may have the same such name."""

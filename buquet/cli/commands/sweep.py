@@ -12,7 +12,6 @@ from buquet.cli.commands.stats import backlog_as_json
 from buquet.cli.options import LogFormatOption, MetricsHost, MetricsPort, duration, flag
 from buquet.cli.output import show
 from buquet.cli.session import Session
-from buquet.core import texts
 from buquet.core.times import format_duration
 from buquet.process import stdout
 from buquet.process.exits import DONE, FAILED, INTERRUPTED
@@ -21,6 +20,7 @@ from buquet.process.service import LOOPBACK
 from buquet.process.stopping import stop_on_signal, stop_sweep_on_signal
 from buquet.sweeper.sweeper import sweeper_for_command
 from buquet.worker.settings import DEFAULT_GRACE
+lazy from buquet.core import texts
 lazy from buquet.process import exporter
 lazy from buquet.worker.execute.lazy_imports import import_own_modules
 

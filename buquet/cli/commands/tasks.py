@@ -11,11 +11,9 @@ import typer
 from attrs import evolve
 
 from buquet.cli import selection
-from buquet.cli.commands.stats import live_workers
 from buquet.cli.options import TaskIds, choice, duration, flag, option
-from buquet.cli.output import celery, lists, show, tables
+from buquet.cli.output import lists, show
 from buquet.cli.output.lists import Layout, parse_fields
-from buquet.cli.output.pauses import print_pause_notice
 from buquet.cli.selection import (
     MAX_REQUESTS_FOR_CELERY_ID,
     Named,
@@ -25,11 +23,10 @@ from buquet.cli.selection import (
     task_ids_of,
 )
 from buquet.cli.session import Session
-from buquet.client.query.celery_lookup import Call, Group
 from buquet.client.query.listing import CACHED_BATCHES, MAX_FIRST_PAGE_REQUESTS
 from buquet.client.query.stats import LateCount
 from buquet.client.queue import Queue
-from buquet.core import celery_calls, celery_states, keys, texts, timing
+from buquet.core import celery_states, keys, texts, timing
 from buquet.core.backlog import is_late
 from buquet.core.calls import describe_type
 from buquet.core.commit import task_in
@@ -45,6 +42,11 @@ from buquet.core.times import fields_as_json
 from buquet.errors import BuquetError, InvalidOptions, TaskNotFound, WaitTimeout
 from buquet.process import stdout
 from buquet.process.exits import DONE, FAILED
+lazy from buquet.cli.commands.stats import live_workers
+lazy from buquet.cli.output import celery, tables
+lazy from buquet.cli.output.pauses import print_pause_notice
+lazy from buquet.client.query.celery_lookup import Call, Group
+lazy from buquet.core import celery_calls
 
 DEFAULT_LIST_LIMIT = 50
 

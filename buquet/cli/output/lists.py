@@ -7,10 +7,10 @@ from typing import Any
 
 import typer
 from attrs import fields
-from rich.cells import cell_len, set_cell_size
-from rich.text import Text
+lazy from rich.cells import cell_len, set_cell_size
+lazy from rich.text import Text
 
-from buquet.cli.output import show, tables
+from buquet.cli.output import show
 from buquet.core import celery_states, timing
 from buquet.core.backlog import is_retrying
 from buquet.core.calls import describe_type
@@ -18,6 +18,7 @@ from buquet.core.model import Task, TaskStatus, changed, unread_payloads
 from buquet.core.texts import absolute, clean, payload, relative
 from buquet.core.times import format_duration, rfc3339
 from buquet.errors import did_you_mean
+lazy from buquet.cli.output import tables
 
 _SENSITIVE_FIELDS = frozenset({"input", "output", "last_error", "last_traceback", "history"})
 """The task fields that may contain user data. Lists show them only if `--fields` names them."""

@@ -10,9 +10,8 @@ from attrs import define, evolve, field, frozen
 
 from buquet.client.query.selection import Selection
 from buquet.concurrency.fan_out import act_on_each
-from buquet.core import id_runs, keys, sequences, transitions
+from buquet.core import id_runs, keys, transitions
 from buquet.core.model import Batch, Task, TaskStatus
-from buquet.core.texts import count
 from buquet.core.transitions import Facts, Transition
 from buquet.errors import (
     BuquetError,
@@ -28,6 +27,8 @@ from buquet.ledger.ledger import Ledger
 from buquet.ledger.reader import SINGLE_BATCH_ERRORS
 from buquet.pickles import public
 from buquet.store.patience import with_shared_deadline
+lazy from buquet.core import sequences
+lazy from buquet.core.texts import count
 
 TaskOrErrorById = dict[str, Task | BuquetError]
 """For each task id, the changed task, or the error that says why it was not changed."""

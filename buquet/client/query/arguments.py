@@ -5,12 +5,13 @@ from typing import Any
 
 from attrs import define, field
 
-from buquet.core import celery_calls, codec, payload, texts
+from buquet.core import codec, payload
 from buquet.core.calls import is_django_call, shown_input
 from buquet.core.model import Task
 from buquet.errors import InvalidOptions, InvalidPayload
 from buquet.handlers.handler import Handler
-from buquet.values.encode import encode
+lazy from buquet.core import celery_calls, texts
+lazy from buquet.values.encode import encode
 
 HandlerLookup = Callable[[str, Any], Handler | None]
 """Returns the handler for a task's type and input, if this process knows it."""

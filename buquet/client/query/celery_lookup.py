@@ -11,18 +11,19 @@ from contextlib import suppress
 
 from attrs import define, evolve, field, frozen
 
-from buquet.client import celery_ids
-from buquet.client.celery_ids import Record
 from buquet.client.query.listing import Search
 from buquet.client.query.read_ahead import read_each
 from buquet.client.query.selection import Selection
-from buquet.core import celery_calls, celery_canvas, celery_states
-from buquet.core.celery_calls import as_dict, as_list, is_join, unpacked
+from buquet.core import celery_canvas, celery_states
 from buquet.core.celery_canvas import Part, Step
 from buquet.core.celery_states import State
 from buquet.core.model import Task, TaskStatus, without_unread_payloads
 from buquet.errors import DamagedObject
 from buquet.ledger.ledger import Ledger
+lazy from buquet.client import celery_ids
+lazy from buquet.client.celery_ids import Record
+lazy from buquet.core import celery_calls
+lazy from buquet.core.celery_calls import as_dict, as_list, is_join, unpacked
 
 _UNSUCCESSFUL = (TaskStatus.FAILED, TaskStatus.EXPIRED, TaskStatus.CANCELLED)
 

@@ -8,12 +8,13 @@ from functools import lru_cache
 from attrs import frozen
 
 from buquet.concurrency.fan_out import act_on_each
-from buquet.core import dependencies, id_runs, index
+from buquet.core import id_runs, index
 from buquet.core.model import Batch, Mark, Task
 from buquet.core.transitions import Facts
 from buquet.errors import StoreUnavailable, StoreUnclear, UnknownDependency
 from buquet.ledger.ledger import EditWrapper, Ledger
 from buquet.ledger.reader import Loaded
+lazy from buquet.core import dependencies
 
 logger = logging.getLogger(__name__)
 

@@ -7,8 +7,8 @@ from contextvars import ContextVar
 from pathlib import Path
 
 from buquet.concurrency.hosts import green_library
-from buquet.concurrency.user_code import flush_output
 from buquet.errors import ConfigurationError
+lazy from buquet.concurrency.user_code import flush_output
 
 importing: ContextVar[str | None] = ContextVar("importing", default=None)
 """The module that `buquet worker` is importing. `Worker.run` refuses to start meanwhile, since the

@@ -24,9 +24,7 @@ from buquet.client.query.candidates import (
     candidates_of,
 )
 from buquet.client.query.selection import Selection
-from buquet.client.query.sort_buffer import MAX_SORTED_COPIES
 from buquet.client.query.stats import Tally, may_be_late
-from buquet.client.query.words import header_spellings, required_words
 from buquet.clock import EPOCH
 from buquet.core import codec, keys
 from buquet.core.backlog import NEAR_DEADLINE, Backlog
@@ -38,6 +36,8 @@ from buquet.core.records import Ended
 from buquet.core.times import rfc3339
 from buquet.store import Listed
 from buquet.store.base import MAY_HAVE_ARCHIVED_TASKS, LocalSqlStore
+lazy from buquet.client.query.sort_buffer import MAX_SORTED_COPIES
+lazy from buquet.client.query.words import header_spellings, required_words
 
 SCANNED_ROWS_PER_LOOKUP = 20
 """About how many rows a scan passes in the time of one lookup by key."""
