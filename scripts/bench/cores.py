@@ -14,12 +14,15 @@ from buquet.version import VERSION
 from scripts.bench.cores_trial import Result, Row, trial
 from scripts.bench.django_stores import missing as missing_server
 from scripts.bench.figures import Beside, Figure, at_least, at_most, ratios
-from scripts.bench.race import environment_with, installed_version
+from scripts.bench.race import HOME, environment_with, installed_version
 from scripts.bench.report import number
 from scripts.bench.settings import REPO, Settings
+from scripts.python314.rewrite import copy_tree
 
 TASKS = 100
 
+# conda-forge has no free-threaded 3.15, so all rows use 3.14, with a rewritten copy of buquet.
+TREE = HOME / "python314"
 FREE_THREADED = "python3.14t"
 REGULAR = "python3.14"
 CONDA_PACKAGES = {FREE_THREADED: "python-freethreading=3.14", REGULAR: "python=3.14"}
@@ -74,6 +77,7 @@ def measure(settings: Settings) -> Iterator[Figure]:
                 file=sys.stderr,
             )
             return
+    copy_tree(TREE)
     results: dict[Row, list[Result]] = {}
     for row in ROWS:
         if row.needs_redis and (reason := missing_server("redis")):
@@ -85,7 +89,7 @@ def measure(settings: Settings) -> Iterator[Figure]:
     for run in range(1, settings.runs + 1):
         for row, own_results in results.items():
             python, _ = installed(row.package, row.interpreter)
-            result = trial(row, python, task_count)
+            result = trial(row, python, task_count, TREE)
             print(f"run {run} of {settings.runs}: {row.name}: {_summary(result)}", file=sys.stderr)
             own_results.append(result)
     yield from figures(results)
@@ -126,7 +130,7 @@ def installed(package: str, interpreter: str) -> tuple[Path, str]:
         requirement = "celery[redis]" if package == "celery" else package
         python = environment_with([requirement], f"{interpreter}-{package}", interpreter)
         return python, installed_version(python, package)
-    # buquet itself is imported from the working tree. If its dependencies change, so does the name.
+    # buquet itself is imported from `TREE`. If its dependencies change, so does the name.
     project = tomllib.loads((REPO / "pyproject.toml").read_text("utf-8"))["project"]
     digest = hashlib.sha256(" ".join(project["dependencies"]).encode()).hexdigest()[:8]
     name = f"{interpreter}-buquet-{digest}"

@@ -57,8 +57,10 @@ class Result:
     """The share of tasks at whose end the GIL was off."""
 
 
-def trial(row: Row, python: Path, task_count: int) -> Result:
+def trial(row: Row, python: Path, task_count: int, tree: Path = REPO) -> Result:
     """Store a backlog, and time it from the first task's start to the last task's end.
+
+    The worker imports buquet from `tree`.
 
     Raises:
         RuntimeError: if the worker exits.
@@ -66,7 +68,7 @@ def trial(row: Row, python: Path, task_count: int) -> Result:
     with ExitStack() as stack:
         where = stack.enter_context(folder())
         environment = os.environ | {
-            "PYTHONPATH": os.pathsep.join([str(SOURCE), str(REPO)]),
+            "PYTHONPATH": os.pathsep.join([str(SOURCE), str(tree)]),
             "TMPDIR": str(where),  # killed workers can't remove their temporary files
         }
         environment.pop("PYTHON_GIL", None)  # it would hide an import that turns the GIL on

@@ -13,10 +13,12 @@ import psutil
 import pytest
 
 from buquet import connect
-from tests.docs.reading import ROOT
 from tests.support.helpers import wait_until
 
 PYTHON = os.environ.get("WINE_PYTHON", "")
+TREE = Path(os.environ.get("WINE_TREE", ""))
+"""The copy of the tree that is rewritten for that Python."""
+
 PATIENCE = 180
 
 
@@ -42,7 +44,7 @@ class Process:
     def _read(self, source):
         with suppress(OSError):  # that is how a terminal ends
             while data := os.read(source, 65536):
-                self.output += data.decode("cp1252", "replace")
+                self.output += data.decode("utf-8", "replace")
         os.close(source)
 
     def await_text(self, text, count=1):
@@ -92,10 +94,11 @@ class Windows:
 
     def __init__(self, folder):
         self.folder = folder
+        self.tree = TREE
         self.processes = []
         self.variables = {
             "BUQUET_URL": "sqlite:///Z:" + str(folder / "queue.db").replace("/", "\\"),
-            "PYTHONPATH": f"Z:{ROOT}",
+            "PYTHONPATH": f"Z:{TREE}",
             # Linux must not find compiled tests that name a drive.
             "PYTHONPYCACHEPREFIX": f"Z:{Path(PYTHON).parents[1] / 'bytecode'}",
             "WINE_TEST": str(folder),
@@ -135,7 +138,7 @@ def windows(tmp_path):
         pytest.skip("There is no Python for Windows: run `make test-windows`.")
     folder = tmp_path / "mon café"
     folder.mkdir()
-    shutil.copy(Path(__file__).with_name("app.py"), folder)
+    shutil.copy(TREE / "tests/windows/app.py", folder)
     windows = Windows(folder)
     yield windows
     windows.close()

@@ -28,10 +28,12 @@ def test_the_tests_that_need_no_server_pass(windows, tmp_path):
     files = [each for pattern in patterns for each in sorted(ROOT.glob(f"tests/{pattern}"))]
     names = [each.relative_to(ROOT) for each in files if "import resource" not in each.read_text()]
     pytest_ = ["-m", "pytest", "-q", "-p", "no:cacheprovider", "-p", "buquet.testing.plugin"]
-    pytest_ += ["-k", "not moto", "-m", "(not long or on_wine) and not no_wine"]
+    pytest_ += ["-k", "not moto", "-m", "(not long or on_wine) and not no_wine and not python315"]
 
     halves = [
-        windows.start(*pytest_, f"--basetemp=Z:{tmp_path}/{half}", *names[half::2], folder=ROOT)
+        windows.start(
+            *pytest_, f"--basetemp=Z:{tmp_path}/{half}", *names[half::2], folder=windows.tree
+        )
         for half in (0, 1)
     ]
 
@@ -42,7 +44,9 @@ def test_the_tests_that_need_no_server_pass(windows, tmp_path):
 def test_the_example_of_the_readme_runs(windows):
     (windows.folder / "tasks.py").write_text(blocks(ROOT / "README.md", "python")[0], "utf-8")
 
-    assert windows.run("tasks.py").split() == ["sent", "to", "ann@example.org", "expired"]
+    output = windows.run("tasks.py")
+
+    assert output.split() == ["sent", "to", "ann@example.org", "expired"], output
 
 
 def test_the_demo_names_the_command_of_windows(windows):
@@ -50,7 +54,8 @@ def test_the_demo_names_the_command_of_windows(windows):
 
 
 def test_the_commands_that_end_by_themselves_work(windows):
-    output = windows.run(ROOT / "tests/windows/commands.py")
+    # Without UTF-8 mode, a pipe has the system's code page, which lacks most characters.
+    output = windows.run(windows.tree / "tests/windows/commands.py", PYTHONUTF8="0")
 
     left_out = {each for each in FUNCTION_PATH_BY_COMMAND if f"$ {each}" not in output}
     assert left_out == {"compact", "dashboard", "demo", "sweeper", "tail", "top"}  # see below
@@ -201,7 +206,7 @@ def test_a_file_on_a_share_is_refused(windows):
     ("site", "command"), [("django", ["manage.py"]), ("flask", ["-m", "flask", "--app", "club"])]
 )
 def test_a_site_in_a_venv_runs_its_tasks_in_processes(windows, site, command):
-    folder = shutil.copytree(ROOT / "examples" / site, windows.folder / site)
+    folder = shutil.copytree(windows.tree / "examples" / site, windows.folder / site)
     windows.run("-m", "venv", "--without-pip", "--system-site-packages", "venv")
     options = {"folder": folder, "python": windows.folder / "venv/Scripts/python.exe"}
     if site == "django":
