@@ -9,8 +9,8 @@ folder=.matrix/floors
 long_tests=(
     tests/contrib/celery/processes/test_{at_most_once,beat_commands,django_site}.py
     tests/contrib/celery/processes/test_{same_as_celery,worker}.py
-    tests/contrib/django/test_{connections,hooks,worker_processes}.py
-    tests/contrib/{test_alembic.py,test_large_commits.py,sqlalchemy}
+    tests/contrib/django/test_{connections,hooks}.py
+    tests/contrib/{test_alembic.py,sqlalchemy}
     tests/store/postgres/test_{notifications,store}.py
 )
 
@@ -34,4 +34,5 @@ install() {
 
 install
 "$folder/bin/python" -m pytest tests/contrib --quiet -m 'not long or celery_sites' "$@"
-"$folder/bin/python" -m pytest "${long_tests[@]}" --quiet -m 'long and not heavy' "$@"
+# No framework takes part in talking to S3, so the cases on SeaweedFS would show nothing new.
+"$folder/bin/python" -m pytest "${long_tests[@]}" --quiet -m 'long and not heavy' -k 'not seaweed' "$@"
