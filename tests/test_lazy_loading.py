@@ -98,7 +98,8 @@ def test_a_command_for_cron_imports_only_itself(python, queue, tmp_path, command
 
     commands = {name.rpartition(".")[2] for name in modules if ".cli.commands." in name}
     assert commands == {*expected, "worker"}  # which checks its part of the file
-    assert not modules & {*WORKER, *FRAMEWORKS, "prometheus_client", "rich", "buquet.values.encode"}
+    assert not modules & {*WORKER, *FRAMEWORKS, "prometheus_client", "rich.console"}
+    assert "buquet.values.encode" not in modules
 
 
 @pytest.mark.long

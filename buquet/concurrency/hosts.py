@@ -1,4 +1,4 @@
-"""What buquet knows of gevent, eventlet, uWSGI, Sentry and Django. It imports none of them."""
+"""What buquet knows of gevent, eventlet, Sentry and Django. It imports none of them."""
 
 import inspect
 import sys
@@ -76,11 +76,6 @@ def use_patched_ssl_in(httpsession: object) -> None:
     """
     if ssl.SSLContext.__module__.startswith(("gevent.", "eventlet.")):
         vars(httpsession)["SSLContext"] = ssl.SSLContext
-
-
-def runs_threads_between_requests() -> bool:
-    """Return False under uWSGI without `--enable-threads`."""
-    return getattr(sys.modules.get("uwsgi"), "has_threads", True)
 
 
 def fork_sentry_scopes() -> None:

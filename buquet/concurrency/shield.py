@@ -7,18 +7,12 @@ locked for ever. So such code is shielded: an interruption waits until the threa
 CPython may deliver an exception long after it was sent: if several threads are sent one at the same
 time, the first to receive its own clears the flag for all. So if one is still pending when its
 thread enters the shield, it is revoked, and raised when the thread leaves the shield.
-
-CPython checks for exceptions after calls and at backward jumps. That includes the call by which
-`with` takes a lock, before its body protects it. So an unshielded thread takes the lock used here
-inside a `try`.
 """
 
-import _thread
 import ctypes
 import os
 import sys
 import threading
-from collections.abc import Callable
 from functools import cache
 from types import FrameType
 
@@ -37,14 +31,11 @@ class Shield:
         self._in_flight: type[BaseException] | None = None
 
     def __enter__(self) -> None:
-        try:
-            self._lock.acquire()
+        with self._lock:
             self._depth += 1
             if self._in_flight is not None:
                 self._deferred = self._in_flight
                 self._revoke()
-        finally:
-            self._lock.release()
 
     def __exit__(self, *_: object) -> None:
         with self._lock:
@@ -88,14 +79,11 @@ class Shield:
 
     def clear(self) -> None:
         """Cancel any pending interruption. Call this in the shield's thread, outside the shield."""
-        try:
-            self._lock.acquire()
+        with self._lock:
             self._depth = 0
             self._deferred = None
             if self._in_flight is not None:
                 self._revoke()
-        finally:
-            self._lock.release()
 
     def _revoke(self) -> None:
         _raise_in(self._thread, None)
@@ -128,23 +116,3 @@ _instance_of = cache(lambda kind: kind())
 
 if hasattr(os, "register_at_fork"):  # the watchdog may hold the lock of the thread that forks
     os.register_at_fork(after_in_child=lambda: setattr(shielded(), "_lock", threading.Lock()))
-
-
-class InterruptibleLock(_thread.RLock):  # type: ignore[misc]  # only its stub is final
-    """A reentrant lock for `with`.
-
-    CPython handles signals when an `__enter__` written in C returns, before the block is
-    guarded. It does not when one written in Python returns. `__exit__` must stay in C.
-    """
-
-    _recursion_count: Callable[[], int]
-
-    def __enter__(self) -> bool:  # type: ignore[override]  # `with` passes no argument
-        """Take the lock, or leave it as it was."""
-        before = self._recursion_count()
-        try:
-            return self.acquire()
-        except BaseException:
-            if self._recursion_count() > before:
-                self.release()
-            raise

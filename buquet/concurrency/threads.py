@@ -15,8 +15,6 @@ from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from buquet.concurrency.shield import InterruptibleLock
-
 is_worker_thread = ContextVar("buquet_worker_thread", default=False)
 """Whether this thread belongs to a worker."""
 
@@ -80,8 +78,6 @@ def taking_turns(owner: object) -> AbstractContextManager[object]:
     wouldn't do either, because an exception from a signal handler can skip its cleanup.
     """
     lock = threading.RLock()
-    if type(lock).__module__ == "_thread":  # `threading` isn't patched
-        lock = InterruptibleLock()
     return _turns.setdefault(owner, {}).setdefault((os.getpid(), type(lock)), lock)
 
 

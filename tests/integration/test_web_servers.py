@@ -65,8 +65,8 @@ HOSTS = {
     "gunicorn-gevent": Host(f"{GUNICORN} -k gevent", FLASK_FIRST),
     "gunicorn-gevent-preload": Host(f"{GUNICORN} -k gevent {PRELOAD}"),
     "uwsgi-master": Host(f"{UWSGI} --processes 2", FLASK_FIRST),
-    "uwsgi-lazy-apps": Host(f"{UWSGI} --enable-threads --lazy-apps", FLASK_FIRST),
-    "uwsgi-daemonize2": Host(f"{UWSGI} --processes 2 --enable-threads --daemonize2 log"),
+    "uwsgi-lazy-apps": Host(f"{UWSGI} --lazy-apps", FLASK_FIRST),
+    "uwsgi-daemonize2": Host(f"{UWSGI} --processes 2 --daemonize2 log"),
     "uvicorn": Host(f"{UVICORN} --lifespan off", DJANGO),
     "runserver": Host(RUNSERVER, DJANGO, True),
     "flask-run": Host("python -m flask --app on_flask run --reload --port {port}", FLASK, True),
@@ -402,31 +402,6 @@ def test_each_serving_process_has_one_worker_whose_tasks_finish_at_a_stop(name, 
         for task in tasks:
             events = [revision.event for revision in queue.history(task.id)]
             assert events == ["created", "claimed", "completed"]
-
-
-EMBEDDED = """
-import os, threading, buquet
-
-worker = buquet.Worker(buquet.connect("memory:"))
-worker.task("stop")(lambda _: worker.stop())
-worker.queue.submit("stop")
-thread = threading.Thread(target=worker.run)
-thread.start()
-thread.join()
-os._exit(0)
-"""
-
-
-@pytest.mark.parametrize("has_threads", [False, True])
-def test_a_worker_refuses_a_thread_that_uwsgi_would_not_run(has_threads, tmp_path):
-    # Our uWSGI always enables threads, so the test sets what an older one reports without the flag.
-    program = f"import uwsgi; uwsgi.has_threads &= {has_threads}{EMBEDDED}"
-    env = os.environ | LIBRARIES
-    command = [PROGRAMS["uwsgi"], "--socket", tmp_path / "socket", "--eval", program]
-
-    done = subprocess.run(command, env=env, capture_output=True, text=True, check=True, timeout=60)
-
-    assert ("start uWSGI with --enable-threads" in done.stderr) == (not has_threads)
 
 
 ISOLATING = """

@@ -109,7 +109,6 @@ STAND_INS = {
     "concurrency.fan_out.threading": SimpleNamespace(
         Semaphore=lambda _: threading.Semaphore(sys.maxsize)
     ),
-    "concurrency.group_commit.InterruptibleLock": SimRLock,
     "concurrency.shield._raise_in": Fiber.interrupt,
     # Only a fork waits for the lock of a flush, and no run forks.
     "concurrency.fork.threading": SimpleNamespace(Lock=SimLock, RLock=threading.RLock),
@@ -207,9 +206,10 @@ def simulated() -> Iterator[Engine]:
             stack.enter_context(mock.patch(f"buquet.{path}", stand_in))
         # `make compare` also runs releases that have no lock files.
         stack.enter_context(mock.patch("buquet.worker.run.run.LockFile", SimLockFile, create=True))
-        # Releases up to 0.10 take this module's locks from `threading`.
-        locks = {"InterruptibleLock": SimRLock, "threading": SimThreading}
-        stack.enter_context(mock.patch.multiple("buquet.store.bucket", create=True, **locks))
+        # Earlier releases, which `make compare` runs, take these locks from other names.
+        locks = {"RLock": SimRLock, "InterruptibleLock": SimRLock, "threading": SimThreading}
+        for module in ("buquet.concurrency.group_commit", "buquet.store.bucket"):
+            stack.enter_context(mock.patch.multiple(module, create=True, **locks))
         stack.enter_context(engine.watched())
         yield engine
 
