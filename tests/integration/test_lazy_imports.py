@@ -3,6 +3,7 @@
 import os
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -169,6 +170,28 @@ def test_celery_task_in_a_lazily_imported_module_runs(python, queue, mode):
     assert [task.output["result"] for task in queue.list()] == ["done"]
 
 
+def test_celerys_own_worker_runs_a_chord_of_lazily_imported_tasks(tmp_path, python, url):
+    files = {
+        "jobs.py": "from celery import Celery\nlazy import more\napp = Celery(broker='filesystem://')",
+        "more.py": "from jobs import app\n@app.task(name='add')\ndef add(parts): return sum(parts)",
+        "send.py": "from celery import chord\nfrom more import add\n"
+        "print(chord([add.s([1]), add.s([2])])(add.s()).get(timeout=120))",
+    }
+    ours = {"CELERY_LOADER": "buquet.contrib.celery:Loader", "PYTHON_LAZY_IMPORTS": "all"}
+    python(files, "-V")
+    env = os.environ | ours | {"BUQUET_URL": url}
+    del env["DJANGO_SETTINGS_MODULE"]
+    command = [Path(sys.executable).with_name("celery"), "-A", "jobs", "worker", "-c", "1"]
+
+    with subprocess.Popen(command, cwd=tmp_path, env=env) as worker:
+        try:
+            printed = subprocess.check_output([sys.executable, "send.py"], cwd=tmp_path, env=env)
+        finally:
+            worker.terminate()
+
+    assert printed == b"3\n"
+
+
 def test_django_site_sends_calls_through_its_lazily_imported_celery_app(python, queue):
     files = DJANGO | {
         "mysite/__init__.py": "from .celery import app as celery_app",
@@ -203,14 +226,15 @@ def test_lazy_import_of_a_library_is_left_alone(python, queue, library):
     assert queue.get(task.id).output == "done"
 
 
-def test_worker_starts_without_an_optional_module_that_has_no_tasks(python, queue):
+@pytest.mark.parametrize("name", ["pdf", "mistyped"])
+def test_worker_reports_a_missing_optional_module_and_starts(python, queue, name):
     task = queue.submit("in_thread", {})
-    optional = {"shop/__init__.py": "lazy import shop.pdf", "shop/pdf.py": "import absent"}
+    optional = {"shop/__init__.py": f"lazy import shop.{name}", "shop/pdf.py": "import absent"}
 
     output = python(PLAIN | optional, BUQUET_WORKER)
 
     assert queue.get(task.id).output == "done"
-    assert "Could not import shop.pdf" in output
+    assert f"Could not import shop.{name}" in output
 
 
 @pytest.mark.parametrize(

@@ -165,17 +165,18 @@ def place_of(store: Store, task: Task) -> str:
 def at_call(number: int, act: Callable[[], object]) -> Iterator[list[str]]:
     """Do something in this thread where CPython would look for signals for the n-th time.
 
-    That is where a function begins, and where one that is written in C has returned; generators are
-    left out, since they also begin where they are thrown away. Yields a list that names the place
-    once it has been reached.
+    That is where a function begins, and where one that is written in C has returned, except the
+    `__enter__` of a `with`. Generators are left out, since they also begin where they are thrown
+    away. Yields a list that names the place once it has been reached.
     """
     reached: list[str] = []
     left = number
 
-    def look(frame: FrameType, event: str, _: object) -> None:
+    def look(frame: FrameType, event: str, function: Any) -> None:
         nonlocal left
         is_generator = event == "call" and frame.f_code.co_flags & CO_GENERATOR
-        if event in ("call", "c_return") and not is_generator:
+        has_entered = event == "c_return" and function.__name__ == "__enter__"
+        if event in ("call", "c_return") and not (is_generator or has_entered):
             left -= 1
             if left == 0:
                 sys.setprofile(None)

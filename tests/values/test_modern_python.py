@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from decimal import Decimal
 from functools import wraps
 from types import ModuleType
-from typing import TYPE_CHECKING, Any, NamedTuple, NotRequired, TypedDict
+from typing import TYPE_CHECKING, Annotated, Any, NamedTuple, NotRequired, TypedDict
 from uuid import UUID
 
 import attrs
@@ -217,6 +217,52 @@ def test_field_of_an_unknown_type_takes_json_and_the_others_keep_their_types(tas
 def test_object_in_a_field_of_an_unknown_type_is_refused_with_the_missing_name(tasks):
     with pytest.raises(InvalidPayload, match="name 'Tags' is not defined"):
         echo(tasks, Order).submit(Order(Invoice(ID), tags=Invoice(ID)))
+
+
+def test_other_names_in_an_annotation_with_an_unknown_one_still_convert(tasks):
+    @tasks.task
+    def file(one: Annotated[Invoice, Tags(1)], pair: tuple[UUID, Tags], many: "dict[UUID, Tags]"):
+        assert (one, pair, many) == (Invoice(ID), (ID, 1), {ID: 1})
+
+    by_name = {"one": {"id": str(ID)}, "pair": [str(ID), 1], "many": {str(ID): 1}}
+    submitted = [file.submit(Invoice(ID), (ID, 1), {ID: 1}), file.submit(**by_name)]
+
+    assert [finished(tasks, task).status for task in submitted] == ["completed"] * 2
+
+
+# --- extra items and schemas
+
+
+class Invoices(TypedDict, extra_items=Invoice):
+    total: int
+
+
+def test_extra_items_of_a_typed_dict_are_restored(tasks):
+    value = {"total": 1, "first": Invoice(ID)}
+
+    assert round_trip(tasks, Invoices, value) == (value, value)
+
+
+@pytest.mark.parametrize(
+    ("schema", "valid", "name"),
+    [
+        (Patch, {"invoice": Invoice(ID)}, "invoice"),
+        (AttrsPatch, {"note": None}, "note"),
+        (Order, {"invoice": Invoice(ID), "tags": [1]}, "invoice"),
+        (QuotedOrder, {"invoice": Invoice(ID), "tags": [1]}, "invoice"),
+        (AttrsOrder, {"invoice": Invoice(ID), "tags": [1]}, "invoice"),
+        (DictOrder, {"invoice": Invoice(ID), "tags": [1]}, "invoice"),
+        (DictOrder, {"invoice": Invoice(ID), "tags": [1]}, "unknown"),
+        (Order, {"invoice": Invoice(ID), "tags": [1]}, "unknown"),
+        (Invoices, {"total": 1, "first": Invoice(ID)}, "first"),
+    ],
+)
+def test_schema_checks_such_a_class(tasks, schema, valid, name):
+    function = tasks.task("check", input_schema=schema)(lambda **_: None)
+
+    assert finished(tasks, function.submit(**valid)).status == "completed"
+    with pytest.raises(InvalidPayload, match=name):
+        function.submit(**valid | {name: 1.5})
 
 
 @pytest.fixture

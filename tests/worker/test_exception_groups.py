@@ -52,6 +52,7 @@ def test_group_is_retried_if_each_member_would_be(queue, errors, options, is_ret
 
     assert (task.status, task.attempt) == ("pending" if is_retried else "failed", 1)
     assert "ExceptionGroup" in task.last_error
+    assert type(errors[-1]).__name__ in task.last_error
 
 
 def test_retry_waits_for_the_longest_delay_of_a_member(queue):

@@ -14,6 +14,7 @@ from typing import Any
 from attrs import define, evolve
 
 from buquet.errors import BuquetError, HandlerSignal
+lazy from buquet.handlers.exception_groups import members_of
 
 PACKAGE_DIR = Path(__file__).parents[2]
 """Frames in this folder are left out of errors, since they would not help a handler's author."""
@@ -60,8 +61,11 @@ def describe(error: BaseException, handler: str | None = None) -> str:
         return error.__cause__.description
     frames = traceback.extract_tb(error.__traceback__) if handler is None else _user_frames(error)
     place = f"{Path(frames[-1].filename).name}:{frames[-1].lineno}" if frames else handler
+    text = summary(error)
+    if isinstance(error, BaseExceptionGroup):  # its own message only counts its members
+        text += f": {'; '.join(map(summary, members_of(error)))}"
     # A lone surrogate in the text could not be stored.
-    described = summary(error)[:MAX_ERROR_CHARS].encode("utf-8", "replace").decode()
+    described = text[:MAX_ERROR_CHARS].encode("utf-8", "replace").decode()
     return f"{described} ({place})" if place else described
 
 
