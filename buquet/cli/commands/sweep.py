@@ -93,6 +93,7 @@ def sweeper(
     if span < timedelta(seconds=1):
         raise typer.BadParameter("--interval must be at least one second")
     level = logging.WARNING if session.quiet else logging.INFO
+    import_own_modules()  # first, since a queue keeps metrics only if they are loaded by then
     with (
         stdout.reserved_for_json(session.as_json),
         session.queue_with_hooks(target) as queue,
@@ -100,7 +101,6 @@ def sweeper(
     ):
         log_to_stderr(debug=session.debug, level=level, log_format=log_format)
         exporter.serve(metrics_port, metrics_host)
-        import_own_modules()
         events = queue.inspector.start_counting_events()
         sweeping = sweeper_for_command(queue, stop, span)
         logger.info("Sweeping every %s.", format_duration(span))
