@@ -123,6 +123,7 @@ def test_every_default_run_has_these_kills_on_each_kind_of_store_and_machine(inc
         assert kinds == set(product(["sqlite", "aws", "postgres"], [False, True]))
 
 
+@pytest.mark.heavy
 def test_tight_backlog_shows_a_worker_with_too_many_round_trips(around_large_groups, run_0_12):
     _, run_0_11 = around_large_groups
     plan = next(plan for plan in default_plans(0) if TIGHT_BACKLOG in plan.incidents)
@@ -134,6 +135,7 @@ def test_tight_backlog_shows_a_worker_with_too_many_round_trips(around_large_gro
 
 
 @pytest.mark.parametrize("shares_machine", [False, True])
+@pytest.mark.heavy
 def test_dependent_wait_shows_chains_that_a_kill_has_stalled(runners, run_0_12, shares_machine):
     plans = (plan for plan in default_plans(0) if CHAIN_KILLS in plan.incidents)
     plan = next(plan for plan in plans if plan.shares_machine == shares_machine)
@@ -154,12 +156,12 @@ def test_dependent_wait_shows_chains_that_a_kill_has_stalled(runners, run_0_12, 
             "kills during hooks",
             "whole run",
             ["skipped hooks"],
-            marks=pytest.mark.heavy,
         ),
         ("tasks turn slow", "whole run", ["failure hook delay", "overtaking"]),
         ("long suspect", "after", ["start latency"]),
     ],
 )
+@pytest.mark.heavy
 def test_aimed_incident_finds_a_released_regression(around_large_groups, incident, phase, names):
     plans = (plan for plan in default_plans(0) if plan.store in DATABASES)
     plan = next(plan for plan in plans if plan.incidents == (incident,))
@@ -170,6 +172,7 @@ def test_aimed_incident_finds_a_released_regression(around_large_groups, inciden
     assert [finding.partition(" (")[0] for finding in findings] == names
 
 
+@pytest.mark.heavy
 def test_power_cut_shows_dependents_that_are_blocked_again(around_large_groups, tmp_path):
     _, run_old = around_large_groups
     patch = (
@@ -204,7 +207,6 @@ def test_power_cut_shows_dependents_that_are_blocked_again(around_large_groups, 
             "tenants.tenant_of_call = lambda *_, **__: tenants.tenant_of_type('all')\n",
             ["start latency"],
             id="queues take no turns",
-            marks=pytest.mark.heavy,
         ),
         pytest.param(
             "from buquet.worker.scheduler.backlog.ready_queue import ReadyQueue\n"
@@ -215,17 +217,16 @@ def test_power_cut_shows_dependents_that_are_blocked_again(around_large_groups, 
             ")\n",
             ["missed deadlines"],
             id="tenants' urgent tasks are overlooked",
-            marks=pytest.mark.heavy,
         ),
         pytest.param(
             "from buquet.core import dependencies\n"
             "dependencies._dependents_to_wake = lambda *_: {}\n",
             ["dependent wait"],
             id="joins are not woken",
-            marks=pytest.mark.heavy,
         ),
     ],
 )
+@pytest.mark.heavy
 def test_celery_calls_show_a_planted_regression(runners, tmp_path, patch, names):
     plans = (plan for plan in default_plans(0) if CELERY_KILLS in plan.incidents)
     plan = next(plan for plan in plans if plan.shares_machine)
@@ -253,10 +254,10 @@ def test_celery_calls_show_a_planted_regression(runners, tmp_path, patch, names)
             "dependencies._dependents_to_wake = lambda *_: {}\n",
             ["chain time", "dependent wait"],
             id="batches are not woken",
-            marks=pytest.mark.heavy,
         ),
     ],
 )
+@pytest.mark.heavy
 def test_ordered_events_show_a_planted_regression(runners, tmp_path, patch, names):
     plans = (plan for plan in default_plans(0) if ORDERED_KILLS in plan.incidents)
     plan = next(plan for plan in plans if plan.shares_machine)
@@ -272,6 +273,7 @@ def test_ordered_events_show_a_planted_regression(runners, tmp_path, patch, name
     assert not worse_figures(figures, lambda _: old, lambda _: new)
 
 
+@pytest.mark.heavy
 def test_leak_shows_a_worker_that_never_stops_for_its_memory(runners, tmp_path):
     patch = (
         "from buquet.worker.lifetime.memory import MemoryLimit\n"

@@ -119,7 +119,7 @@ def test_interrupted_thread_gets_the_sent_exception_once() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("rounds", [300, pytest.param(3000, marks=pytest.mark.long)])
+@pytest.mark.parametrize("rounds", [300, pytest.param(3000, marks=pytest.mark.heavy)])
 def test_interruption_never_leaks_lock_acquired_inside_shield(rounds: int) -> None:
     condition = threading.Condition()  # its `with` is Python code, and can be broken off
     threads = [Interruptible(condition) for _ in range(4)]

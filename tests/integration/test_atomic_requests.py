@@ -13,6 +13,7 @@ import requests
 
 from buquet import Queue, connect
 from buquet.core import sequences
+from tests.support.marks import heavy
 from tests.support.postgres import postgres_server
 from tests.support.processes import REPO, await_true
 
@@ -26,7 +27,7 @@ def stack():
         yield stack
 
 
-@pytest.mark.parametrize("store", ["sqlite", "postgres", "seaweed"])
+@pytest.mark.parametrize("store", [heavy("sqlite"), "postgres", heavy("seaweed")])
 def test_committed_submits_survive_kills_and_failing_callbacks(store, request, stack, tmp_path):
     postgres = stack.enter_context(postgres_server())
     postgres.run(postgres.url(), "CREATE TABLE orders (number int)")

@@ -499,7 +499,7 @@ def check_the_next_backup(statuses):
         assert {task.id: task.status for task in backup.list()} == statuses
 
 
-@pytest.mark.parametrize("on", [heavy("sqlite"), "seaweed"])
+@pytest.mark.parametrize("on", ["sqlite", heavy("seaweed")])
 def test_all_views_agree_with_the_handlers_after_a_busy_day(tmp_path, request, monkeypatch, on):
     shutil.copy(Path(__file__).with_name("shop") / "busy_day.py", tmp_path)
     monkeypatch.chdir(tmp_path)

@@ -15,6 +15,7 @@ from buquet.core import keys
 from tests.released import RELEASES, typed_app
 from tests.released.code import ROOT, released_package
 from tests.released.snapshots import LARGE
+from tests.support.marks import heavy
 from tests.support.postgres import postgres_server
 from tests.support.processes import await_true, worker_process
 
@@ -93,7 +94,7 @@ class Fleet(ExitStack):
         return self.queue.wait(task_ids, timeout=PATIENCE_SECONDS)
 
 
-@pytest.fixture(params=["sqlite", "postgres", "seaweed"])
+@pytest.fixture(params=["sqlite", heavy("postgres"), heavy("seaweed")])
 def fleet(request, tmp_path, url):
     with ExitStack() as stack:
         variables = {"BUQUET_URL": url}

@@ -10,6 +10,7 @@ from buquet.core import copies, keys
 from tests.simulation.copies import run_copies
 from tests.simulation.restores import run_restores
 from tests.simulation.witness import Violation
+from tests.support.marks import heavy
 
 pytestmark = pytest.mark.long
 
@@ -90,12 +91,12 @@ def url_tells_the_queue(patch):
 @pytest.mark.parametrize(
     ("plant", "family", "message"),
     [
-        (objects_before_the_index, "seed", "is missing"),
+        heavy(objects_before_the_index, "seed", "is missing"),
         (only_new_objects, "seed", "older than the copy"),
         (no_later_entries, "seed", "no worker can finish"),
-        (schedules_first, "seed", "as planned"),
+        heavy(schedules_first, "seed", "as planned"),
         (planned_runs_conflict, "seed", "would repeat"),
-        (past_runs_stay, "seed", "would repeat"),
+        heavy(past_runs_stay, "seed", "would repeat"),
         (any_later_task_displaces, "seed", "has displaced"),
         (url_tells_the_queue, "seed", "has deleted"),
         (dependents_first, "features", "lacks a dependency"),
