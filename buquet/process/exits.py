@@ -21,11 +21,11 @@ from buquet import errors
 from buquet.client.sandbox import is_test_run
 from buquet.clock import SystemClock
 from buquet.concurrency.threads import new_thread
+from buquet.core.texts import clean
 from buquet.errors import BuquetError, SubmitUnclear, shortened
 from buquet.process import lifeline, stderr, stdout
 from buquet.process.stdout import OutputLost
 from buquet.store.names import with_redacted_urls
-lazy from buquet.core.texts import clean
 
 DONE = 0
 FAILED = 1

@@ -13,14 +13,14 @@ from functools import partial
 from logging.handlers import QueueHandler
 from typing import Any
 
+from buquet.core import texts
+from buquet.core.texts import clean
 from buquet.core.times import rfc3339
 from buquet.events.hooks import current_task
 from buquet.process import stderr
 from buquet.process.library_logs import hide_botocore_info
 from buquet.system import HAS_POSIX_STDERR
-lazy from buquet.core import texts
-lazy from buquet.core.texts import clean
-lazy from buquet.worker.execute.tracebacks import shortened_for_log
+from buquet.worker.execute.tracebacks import shortened_for_log
 
 _ANSI_COLOUR_BY_LEVEL = {logging.WARNING: "33", logging.ERROR: "31", logging.CRITICAL: "31;1"}
 

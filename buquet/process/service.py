@@ -9,7 +9,7 @@ from attrs import evolve, field, frozen
 from cattrs.preconf.json import make_converter
 
 from buquet.process.logs import LogFormat, log_to_stderr
-lazy from buquet.worker.liveness.health import process_health_file
+from buquet.worker.liveness.health import process_health_file
 
 LOOPBACK = "127.0.0.1"
 

@@ -11,8 +11,8 @@ import threading
 from contextlib import suppress
 
 from buquet.concurrency.fork import renew_lock_after_fork
+from buquet.concurrency.user_code import has_room
 from buquet.system import HAS_POSIX_STDERR
-lazy from buquet.concurrency.user_code import has_room
 
 WRITE_TIMEOUT_SECONDS = 2.0
 
