@@ -6,14 +6,12 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import ExitStack
 from typing import Any
 
-from celery import _state, bootsteps
+from celery import bootsteps
 from celery.app.defaults import DEFAULTS
 from celery.concurrency import solo, thread
-from celery.utils.imports import cwd_in_path
 
 from buquet.contrib.celery import beat, retention, routing
 from buquet.worker import RunReport, Worker
-from buquet.worker.execute.lazy_imports import import_app_modules
 from buquet.worker.settings import MAX_DURATION
 
 logger = logging.getLogger("buquet.contrib.celery")
@@ -90,19 +88,3 @@ def has_time_limits(app: Any) -> bool:
     """Return whether the app or any of its tasks declares a time limit."""
     own_limits = (task.time_limit or task.soft_time_limit for task in app.tasks.values())
     return bool(app.conf.task_time_limit or app.conf.task_soft_time_limit or any(own_limits))
-
-
-def import_lazy_modules(app: Any) -> None:
-    """Import the app's lazily imported modules, which may declare tasks and beat entries."""
-    with cwd_in_path():  # Celery searches the current folder only while it imports
-        import_app_modules([str(app.main).partition(".")[0], *app.loader.task_modules])
-
-
-def require_builtin_tasks(app: Any) -> None:
-    """Declare Celery's own tasks, such as a chord's join, if its import of them was lazy."""
-    earlier = _state._on_app_finalizers.copy()  # noqa: SLF001
-    import celery.app.builtins  # noqa: F401, PLC0415 -- a lazy import would never run
-
-    if app.finalized:
-        for declare in _state._on_app_finalizers - earlier:  # noqa: SLF001
-            declare(app)
