@@ -418,7 +418,7 @@ os._exit(0)
 
 def test_isolated_handlers_run_under_uwsgi_with_the_flag_of_the_manual(tmp_path):
     cases = (ROOT / "docs/edge-cases.md").read_text("utf-8").split("\n- ")
-    [case] = [each for each in cases if each.startswith("Under uWSGI, `worker.start()`")]
+    [case] = [each for each in cases if each.startswith("Under uWSGI, [isolated]")]
     flags = re.findall(r"`(--[a-z-]+)`", case)
     command = [PROGRAMS["uwsgi"], "--socket", "socket", "--eval", ISOLATING, *flags, sys.executable]
     env = os.environ | LIBRARIES | {"BUQUET_URL": "sqlite:///queue.db"}
