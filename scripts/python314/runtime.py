@@ -3,6 +3,7 @@
 import builtins
 import sys
 import types
+import typing
 from collections.abc import Iterator, Mapping
 from importlib import import_module
 from importlib.util import resolve_name
@@ -101,5 +102,6 @@ class frozendict[K, V](Mapping[K, V]):  # noqa: A001, N801
 
 builtins.frozendict = frozendict
 builtins.sentinel = typing_extensions.sentinel
+typing.NoExtraItems = typing_extensions.NoExtraItems
 sys.lazy_modules = set()
 types.LazyImportType = LazyImport
