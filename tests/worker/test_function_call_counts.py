@@ -3,6 +3,8 @@
 import gc
 import sys
 
+import pytest
+
 from buquet import Worker, connect
 from buquet.worker.jobs import CallHooks
 
@@ -31,6 +33,7 @@ def submit_all(queue):
         queue.submit("job", number)
 
 
+@pytest.mark.python315  # the copy for 3.14 adds a call to each use of a lazy import
 def test_submit_stays_within_function_call_budget(url):
     with connect(url) as queue:
         queue.submit("job")
@@ -38,6 +41,7 @@ def test_submit_stays_within_function_call_budget(url):
         assert calls_per_task(lambda: submit_all(queue)) <= 200
 
 
+@pytest.mark.python315  # the copy for 3.14 adds a call to each use of a lazy import
 def test_running_a_task_stays_within_function_call_budget(url, monkeypatch):
     monkeypatch.setattr("buquet.worker.claim.claimed_batch.RESULT_DELAY_SECONDS", 60)
     monkeypatch.delitem(sys.modules, "sentry_sdk", raising=False)  # its scopes would be copied
