@@ -69,7 +69,8 @@ class Site:
     """Empties the site's outbox. A leftover row whose task was pruned would be submitted again."""
     checks: Callable[[], Iterable[tuple[str, str, str]]] = lambda: ()
     """Yields the site's own checks for `doctor`. Each is a tuple of its name, the problem that it
-    found (empty if none), and the text to show if it found none."""
+    found (empty if none), and the text to show if it found none. A problem of the check `outbox`
+    is a failure, and any other is a warning."""
 
     def has_plugin_store_at(self, url: str) -> bool:
         """Return whether a URL is that of the site's plug-in, which may need the site's options."""
@@ -148,6 +149,7 @@ class Session:
             own = queue.opener(**options)
             own.intake.handlers = queue.intake.handlers
             own.intake.on_site = queue.intake.on_site
+            own.inspector.count_outbox_rows = queue.inspector.count_outbox_rows
             return own
         if self.url is None:
             _raise_if_django_project("No store specified.", "pass --url")

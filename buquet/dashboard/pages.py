@@ -12,6 +12,7 @@ from buquet.client.queue import Queue
 from buquet.core.times import rfc3339
 from buquet.dashboard.changes import ChangeRequest
 from buquet.dashboard.markup import Markup, markup, tag
+from buquet.dashboard.outbox import outbox_notices
 from buquet.dashboard.overview import overview, start_page
 from buquet.dashboard.page import Page, Parameters, Redirect, Request, first_value
 from buquet.dashboard.report import report
@@ -87,6 +88,8 @@ class Pages:
                 answer = evolve(answer, refresh_after=REFRESH_SECONDS)
         if isinstance(answer, Redirect):
             return answer
+        if not parts:  # also in place of the overview, since rows pile up while the store is down
+            answer = evolve(answer, body=markup(outbox_notices(view), answer.body))
         whole = _with_heading(answer, view.request, self._navigation(view, parts))
         return evolve(whole, title=f"{answer.title} · {view.name}")
 

@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from functools import partial
 
 from buquet.client.queue import Queue
 from buquet.core import texts
@@ -33,13 +32,24 @@ def describe_unread_rows(table: Table, queue_of: QueueOf) -> str:
 
 
 def doctor_checks(table: Table, queue_of: QueueOf) -> Iterator[tuple[str, str, str]]:
-    """Yield a table's checks for `doctor`, each as (name, problem or "", text if it is ok)."""
+    """Yield a table's checks for `doctor`, each as (name, problem or "", text if it is ok).
+
+    The check `outbox` finds stuck rows, and the check `database` a table that can't be read.
+    """
+
+    def find() -> tuple[str, list[str]]:
+        if table.is_bypassed():
+            return "database", table.describe_bypass()
+        return "outbox", _describe_stuck_rows(table, queue_of)
+
     try:
-        problems = threads.start_query(table, partial(_find_problems, table, queue_of))()
+        check, problems = threads.start_query(table, find)()
     except Exception as error:  # noqa: BLE001 -- an app's listener may raise anything
-        problems = [f"Could not read database {table.database!r}: {error}"]
-    for problem in problems or [""]:
-        yield "outbox", problem, f"No refused or overdue rows in database {table.database!r}."
+        check, problems = "database", [f"Could not read database {table.database!r}: {error}"]
+    for problem in problems:
+        yield check, problem, ""
+    if not problems:
+        yield "outbox", "", f"No refused or overdue rows in database {table.database!r}."
 
 
 def _stranded_rows_by_backend(table: Table, queue_of: QueueOf) -> dict[str, str]:
@@ -51,9 +61,7 @@ def _stranded_rows_by_backend(table: Table, queue_of: QueueOf) -> dict[str, str]
     return found
 
 
-def _find_problems(table: Table, queue_of: QueueOf) -> list[str]:
-    if table.is_bypassed():
-        return table.describe_bypass()
+def _describe_stuck_rows(table: Table, queue_of: QueueOf) -> list[str]:
     refused = ~table.where(error="")
     listed = table.select(refused, "id", "name", "error", "retry_at", limit=MAX_ROWS_LISTED)
     problems = [describe_refused_row(table, row) for row in listed]

@@ -36,7 +36,8 @@ class Command(QueueCommand):
         load_site()  # the sweep calls the site's hooks
         _kept = worker_for_sweep_hooks(options["backend"])
         queue = get_queue(options["backend"])
-        backlog_of(queue).relay(retry_now=True)
+        with queue.inspector.collecting_expired_ids() as expired_ids:  # as in `buquet sweep`
+            backlog_of(queue).relay(retry_now=True)
         if self._called_from_command_line and not is_test_run():
             exit_watchdog.start()
         shows_progress = self._called_from_command_line and options["verbosity"]
@@ -44,6 +45,7 @@ class Command(QueueCommand):
         with stop_sweep_on_signal(queue.store.clock) as stop, progress as advance:
             sweeper = sweeper_for_command(queue, stop, on_progress=advance)
             report = sweeper.sweep_once(full=options["full"], stop=stop)
+        report.expired += len(expired_ids)
         self.report(
             asdict(report, filter=lambda attribute, _: attribute.name not in ("backlog", "pruned"))
         )
