@@ -5,9 +5,9 @@ from contextlib import suppress
 from typing import Any
 
 from attrs import frozen
-from sqlalchemy.engine import Engine
+from sqlalchemy.engine import Connection, Engine
 from sqlalchemy.exc import UnboundExecutionError
-from sqlalchemy.orm import scoped_session
+from sqlalchemy.orm import Session, scoped_session
 
 from buquet.client.queue import Queue
 from buquet.contrib.flask.sessions import has_writes_in_memory
@@ -53,7 +53,17 @@ class AppOutbox:
         for table in tables:
             yield from problems.doctor_checks(table, lambda _: queue)
 
+    def is_in_database_of(self, db: Any, session: Session) -> bool:
+        """Return whether the app's workers would find a row that a session writes."""
+        with suppress(UnboundExecutionError):
+            url = bind_of(self.outbox, session).engine.url
+            return any(bind.engine.url == url for bind in self._binds(db))
+        return False
+
     def _tables(self, db: Any) -> list[SqlAlchemyTable]:
+        return [SqlAlchemyTable(self.outbox.table, bind, self._context) for bind in self._binds(db)]
+
+    def _binds(self, db: Any) -> set[Engine | Connection]:
         table = self.outbox.table
         metadatas = getattr(db, "metadatas", {})
         binds = {db.engines[key] for key in metadatas if metadatas[key] is table.metadata}
@@ -66,4 +76,4 @@ class AppOutbox:
         with suppress(Exception), db.session.session_factory() as session:
             if isinstance(bind := bind_of(self.outbox, session), Engine):
                 binds.add(bind)
-        return [SqlAlchemyTable(table, bind, self._context) for bind in binds]
+        return binds

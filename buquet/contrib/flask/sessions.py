@@ -1,71 +1,30 @@
 """Keeps a Flask app's tasks apart from the sessions of SQLAlchemy that their callers have."""
 
-import gc
 from collections.abc import Container, Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
-from functools import wraps
-from inspect import getattr_static
 from typing import Any
-from weakref import WeakValueDictionary
 
-from sqlalchemy import inspect, orm
+from sqlalchemy import inspect
 from sqlalchemy.engine import Connection, Engine
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.orm import Session, scoped_session
 from sqlalchemy.pool import Pool, QueuePool, SingletonThreadPool, StaticPool
 
+from buquet.contrib.flask.tracking import (
+    current_session,
+    current_sessions,
+    on_discovery,
+    scoped_session_of,
+)
+from buquet.contrib.sqlalchemy.connections import holds_locks
 from buquet.contrib.sqlalchemy.outbox import logger
-from buquet.contrib.sqlalchemy.transactions import this_thread, transaction_of
+from buquet.contrib.sqlalchemy.transactions import (
+    all_sessions,
+    open_states,
+    this_thread,
+    transaction_of,
+)
 from buquet.events.hooks import submit_scope
-
-_scoped_sessions: WeakValueDictionary[int, scoped_session[Any]] = WeakValueDictionary()
-"""Every `scoped_session` of this process, by its id."""
-
-
-def _track_all() -> None:
-    """Track each `scoped_session`, or a teardown could remove it and discard a view's rows.
-
-    SQLAlchemy lists none, has no event for them, and doesn't link a session to its scope.
-    """
-    initialize = scoped_session.__init__
-
-    @wraps(initialize)
-    def initialize_and_track(scoped: scoped_session[Any], *args: Any, **kwargs: Any) -> None:
-        initialize(scoped, *args, **kwargs)
-        _scoped_sessions[id(scoped)] = scoped
-
-    scoped_session.__init__ = initialize_and_track  # type: ignore[method-assign, assignment]
-    _scoped_sessions.update({id(scoped): scoped for scoped in _search_heap()})
-
-
-def _search_heap() -> list[scoped_session[Any]]:
-    kinds = (scoped_session, *scoped_session.__subclasses__())
-    found = gc.get_referrers(*kinds)
-    # The search skips what `gc.freeze` has frozen. If that includes the class, whose MRO refers to
-    # it, it may include instances.
-    if not any(each is scoped_session.__mro__ for each in found):
-        gc.unfreeze()
-        found = gc.get_referrers(*kinds)
-        gc.freeze()
-    return [each for each in found if type(each) in kinds]
-
-
-_track_all()
-
-
-def _values_of(objects: WeakValueDictionary[int, Any]) -> list[Any]:
-    """Return the values of a dictionary to which other threads may be adding."""
-    values = [reference() for reference in objects.valuerefs()]
-    return [value for value in values if value is not None]
-
-
-def _scoped_session_of(db: object) -> scoped_session[Any] | None:
-    """Return `db.session` if it is scoped, which a fixture's replacement may not be.
-
-    In Flask-SQLAlchemy-Lite it is a property, which raises outside an app context.
-    """
-    session = getattr_static(db, "session", None)
-    return session if isinstance(session, scoped_session) else None
 
 
 def engines_of(app: object, db: Any, sessions: Iterable[scoped_session[Any]]) -> set[Engine]:
@@ -73,7 +32,7 @@ def engines_of(app: object, db: Any, sessions: Iterable[scoped_session[Any]]) ->
     # `db.engines` needs an app context, whose teardown would close the caller's sessions.
     engines_by_app = getattr(db, "_app_engines", {})
     binds = list(engines_by_app.get(app, {}).values())
-    for scoped in [*sessions, _scoped_session_of(db)]:
+    for scoped in [*sessions, scoped_session_of(db)]:
         if scoped is None:
             continue
         options = getattr(scoped.session_factory, "kw", {})
@@ -91,13 +50,26 @@ def keeping_apart(app_context: AbstractContextManager[object]) -> Iterator[None]
     gets a new session, unless the caller has uncommitted writes. Then it borrows the caller's,
     as its own could wait forever for the caller's locks, or roll back a shared connection.
     """
-    callers = _current_sessions()
+    callers = current_sessions()
     commits = getattr(this_thread, "commits", 0)
-    with ExitStack() as after_teardown, app_context, ExitStack() as before_teardown:
+
+    def set_aside(scoped: scoped_session[Any]) -> None:
+        if (session := current_session(scoped)) is not None:
+            callers[scoped] = session
+            scoped.registry.clear()
+            after_teardown.callback(scoped.registry.set, session)
+            after_teardown.callback(_end_session, scoped)
+
+    with (
+        ExitStack() as after_teardown,
+        on_discovery(set_aside),
+        app_context,
+        ExitStack() as before_teardown,
+    ):
         if submit_scope.get():  # or the next task would take them for its caller's
             after_teardown.callback(_end_sessions_other_than, callers)
         for scoped, session in callers.items():
-            if _current_session(scoped) is not session:  # each app context has its own
+            if current_session(scoped) is not session:  # each app context has its own
                 before_teardown.enter_context(_sparing_flushed_rows(scoped, session))
             else:
                 after_teardown.callback(scoped.registry.set, session)
@@ -111,43 +83,17 @@ def keeping_apart(app_context: AbstractContextManager[object]) -> Iterator[None]
         yield
 
 
-def sessions_in_use(db: Any) -> list[Session]:
-    """Return the sessions of the current thread or context, with Flask-SQLAlchemy's first."""
-    scoped_of_db = _scoped_session_of(db)
-    own = getattr(db, "session", None) if scoped_of_db is None else _current_session(scoped_of_db)
-    others = _current_sessions().values()
-    return [own, *others] if isinstance(own, Session) else [*others]
-
-
-def _current_sessions() -> dict[scoped_session[Any], Session]:
-    found = {scoped: _current_session(scoped) for scoped in _values_of(_scoped_sessions)}
-    return {scoped: session for scoped, session in found.items() if session is not None}
-
-
-def _current_session(scoped: scoped_session[Any]) -> Session | None:
-    with suppress(Exception):  # its scope is a context that this thread lacks
-        return scoped() if scoped.registry.has() else None
-    return None
-
-
 def _must_be_lent(session: Session) -> bool:
     """Return whether a session may hold locks, or is bound to the transaction of a fixture."""
     with suppress(SQLAlchemyError):  # the transaction has failed, and lost its locks
         if isinstance(session.bind, Connection):
             return True
-        if session.is_active and transaction_of(session).has_flushed:
+        if session.is_active and any(state.has_run_write for state in open_states(session)):
             return True
         if _sqlite_writes(session, Pool):
             return True
-        return any(map(_has_postgresql_locks, transaction_of(session).connections))
+        return any(map(holds_locks, transaction_of(session).connections))
     return False
-
-
-def _has_postgresql_locks(connection: Connection) -> bool:
-    if connection.dialect.name != "postgresql" or not connection.in_transaction():
-        return False
-    # A transaction gets an id when it first writes or locks a row.
-    return bool(connection.exec_driver_sql("SELECT txid_current_if_assigned()").scalar())
 
 
 def _sqlite_writes(session: Session, pools: Any = StaticPool | SingletonThreadPool) -> list[int]:
@@ -168,8 +114,7 @@ def _sqlite_writes(session: Session, pools: Any = StaticPool | SingletonThreadPo
 
 def has_writes_in_memory() -> bool:
     """Return whether any session has uncommitted writes in an in-memory database."""
-    sessions = _values_of(orm.session._sessions)  # noqa: SLF001 -- the list of `close_all_sessions`
-    return any(map(_sqlite_writes, sessions))
+    return any(map(_sqlite_writes, all_sessions()))
 
 
 @contextmanager
@@ -216,12 +161,12 @@ def _dropping_failed_work(session: Session) -> Iterator[None]:
 
 
 def _end_session(scoped: scoped_session[Any]) -> None:
-    if _current_session(scoped) is not None:
+    if current_session(scoped) is not None:
         scoped.remove()
 
 
 def _end_sessions_other_than(kept: Container[scoped_session[Any]]) -> None:
-    for scoped in _values_of(_scoped_sessions):
+    for scoped in current_sessions():
         if scoped not in kept:
             _end_session(scoped)
 

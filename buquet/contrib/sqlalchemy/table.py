@@ -22,6 +22,9 @@ from buquet.outbox.table import TABLE_NAME, Condition, Table
 
 ContextFactory = Callable[[], AbstractContextManager[object]]
 
+IS_OWN_STATEMENT = "buquet_outbox"
+"""The execution option that keeps a change to the outbox from counting as a write of the app."""
+
 _COMPARISON_BY_LOOKUP: dict[str, Callable[[Any, Any], Condition]] = {
     "": operator.eq,
     "gt": operator.gt,
@@ -98,8 +101,12 @@ class SqlAlchemyTable(Table):
         """Add a row in the transaction of `connection`, and return its id."""
         row = {**values, "created_at": self.now(), "error": ""}
         with self._explaining_missing_table():
-            primary_key: Any = connection.execute(self._table.insert(), row).inserted_primary_key
-        return int(primary_key[0])
+            result = _execute(connection, self._table.insert(), row)
+        return int(result.inserted_primary_key[0])
+
+    def undo_insert(self, connection: Connection, row_id: int) -> None:
+        """Delete a row in the transaction that has added it."""
+        _execute(connection, self._table.delete().where(self.where(id=row_id)))
 
     def where(self, **lookups: Any) -> Condition:
         conditions = []
@@ -152,7 +159,7 @@ class SqlAlchemyTable(Table):
         return sa.cast(column, _LenientTime()).label(name) if is_time else column
 
     def _change(self, statement: Any) -> bool:
-        return self._run(lambda connection: bool(connection.execute(statement).rowcount))
+        return self._run(lambda connection: bool(_execute(connection, statement).rowcount))
 
     def _run[T](self, query: Callable[[Connection], T]) -> T:
         # Leaving the context calls the app's teardown functions, which might close the session
@@ -208,6 +215,10 @@ class _LenientTime(sa.types.TypeDecorator):  # type: ignore[type-arg]  # not gen
         except ValueError:
             time = EPOCH
         return time.replace(tzinfo=None)
+
+
+def _execute(connection: Connection, change: Any, values: dict[str, Any] | None = None) -> Any:
+    return connection.execute(change, values, execution_options={IS_OWN_STATEMENT: True})
 
 
 def _without_strict_isolation(connection: Connection) -> Connection:

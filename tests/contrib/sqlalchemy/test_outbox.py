@@ -183,6 +183,103 @@ def test_a_call_in_an_after_commit_listener_is_submitted_directly(site):
     assert (site.rows(), site.stored()) == ([], [1, 2])
 
 
+@ON_POSTGRES
+@pytest.mark.parametrize(("end", "values"), [("commit", [1]), ("rollback", [])])
+def test_a_submit_waits_for_a_writing_cte(site, end, values):
+    added = sa.insert(site.Member).values(id=1).returning(site.Member.id).cte()
+    site.session.execute(sa.select(added))
+    site.job.submit(1)
+    getattr(site.session, end)()
+
+    assert site.stored() == values
+
+
+@ON_POSTGRES
+def test_a_submit_is_immediate_beside_a_locking_cte_and_after_a_failed_statement(site):
+    site.session.execute(sa.select(sa.select(site.Member.id).with_for_update().cte()))
+    site.job.submit(1)
+    assert site.stored() == [1]
+
+    site.session.execute(sa.insert(site.Member).values(id=1))
+    with pytest.raises(sa.exc.DataError):
+        site.session.execute(sa.text("SELECT 1 / 0"))
+    site.job.submit(2)
+
+    assert site.stored() == [1, 2]
+
+
+def statements_of(engine):
+    seen = []
+    sa.event.listen(engine, "before_cursor_execute", lambda *given: seen.append(given[2]))
+    return seen
+
+
+def test_a_submit_beside_reads_takes_no_sql_and_a_call_takes_only_its_row(site):
+    site.session.query(site.Member).count()
+    seen = statements_of(site.engine)
+
+    site.job.submit(1)
+    site.call(2)
+
+    assert [sql.split()[0] for sql in seen] == ["INSERT"]
+
+
+def check_calls_wait_in_memory(site, session, before_commit=lambda: None):
+    submit_on_commit(site.job.prepare(1), session=session, queue=site.queue, outbox=site.outbox)
+    seen = statements_of(session.get_bind())
+    submit_on_commit(site.job.prepare(2), session=session, queue=site.queue, outbox=site.outbox)
+    assert (seen, site.stored()) == ([], [])
+    assert session.query(site.Member).count() == 0
+    before_commit()
+    session.commit()
+    assert (site.rows(), site.stored()) == ([], [1, 2])
+
+
+@pytest.mark.parametrize("database", ["postgres", "mariadb"], indirect=True)
+@pytest.mark.parametrize("is_in_listener", [False, True])
+def test_a_call_in_a_read_only_transaction_waits_in_memory(site, is_in_listener):
+    read_only = sa.text("SET TRANSACTION READ ONLY")
+    if is_in_listener:
+        sa.event.listen(site.engine, "begin", lambda each: each.execute(read_only), once=True)
+    else:
+        site.session.execute(read_only)
+
+    check_calls_wait_in_memory(site, site.session)
+
+    site.leave_rows(3)
+    assert len(site.rows()) == 1
+
+
+@ON_POSTGRES
+@pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"execution_options": {"postgresql_readonly": True}},
+        {"connect_args": {"options": "-c default_transaction_read_only=on"}},
+    ],
+)
+def test_a_call_on_a_read_only_connection_waits_in_memory(site, driver, options):
+    url = site.engine.url.set(drivername=f"postgresql+{driver}")
+
+    with Session(sa.create_engine(url, poolclass=sa.pool.NullPool, **options)) as session:
+        check_calls_wait_in_memory(site, session)
+
+
+@ON_SQLITE
+def test_a_call_that_cannot_get_the_write_lock_fails_only_beside_changes(new_site):
+    site = new_site(SQLALCHEMY_ENGINE_OPTIONS={"connect_args": {"timeout": 0}})
+
+    with site.engine.connect() as writer:
+        writer.execute(sa.insert(site.Member))
+        check_calls_wait_in_memory(site, site.session, writer.rollback)
+
+        writer.execute(sa.insert(site.Member))
+        site.session.add(site.Member())
+        with pytest.raises(sa.exc.OperationalError, match="locked"):
+            site.call(3)
+
+
 @ON_SQLITE
 def test_a_call_flushes_nothing(site):
     site.session.add(member := site.Member())
