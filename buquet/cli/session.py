@@ -149,6 +149,7 @@ class Session:
             own = queue.opener(**options)
             own.intake.handlers = queue.intake.handlers
             own.intake.on_site = queue.intake.on_site
+            own.intake.open_outbox = queue.intake.open_outbox
             own.inspector.count_outbox_rows = queue.inspector.count_outbox_rows
             return own
         if self.url is None:

@@ -1,15 +1,13 @@
-"""Calls databases and stores in threads that can be abandoned.
+"""Calls databases in threads that can be abandoned.
 
-Their own timeouts don't cover everything: DNS, credentials, or a server that has stopped answering.
+Their own timeouts don't cover everything: DNS, or a server that has stopped answering.
 """
 
 from collections.abc import Callable
 from concurrent.futures import Future, wait
-from contextvars import copy_context
 from typing import Any
 
 from buquet.clock import SystemClock
-from buquet.concurrency.threads import call_in_thread
 from buquet.outbox.table import Table
 
 QUERY_TIMEOUT_SECONDS = 5.0
@@ -18,11 +16,6 @@ QUERY_TIMEOUT_SECONDS = 5.0
 _clock = SystemClock()
 _timed_out_query_by_database: dict[str, Future[Any]] = {}
 """The last query that timed out in each database. It may still be running."""
-
-
-def start[T](function: Callable[[], T]) -> Future[T]:
-    """Call a function in a daemon thread, with the caller's context."""
-    return call_in_thread(copy_context().run, function, name="submit")
 
 
 def start_query[T](

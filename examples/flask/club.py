@@ -167,7 +167,6 @@ def show_tasks():
 @site.post("/tasks/<task_id>/cancel")
 def cancel(task_id):
     task = own_task_or_404(task_id)
-    db.session.commit()  # a hook has its own session, and would wait for rows changed in this one
     try:
         buquet.queue.cancel(task.id, by="its visitor")
     except CannotCancel:

@@ -3,6 +3,7 @@
 import random
 from concurrent.futures import Future
 from contextlib import suppress
+from importlib.util import find_spec
 from unittest import mock
 from uuid import UUID
 
@@ -24,16 +25,18 @@ class WebApp:
         self._options = {}
         # Ids select shards, so a seed could not be repeated with random ids.
         chance = random.Random(f"keys {plan.seed}")
-        stack.enter_context(
-            mock.patch(
-                "buquet.client.capture.uuid4", side_effect=lambda: UUID(int=chance.getrandbits(128))
-            )
-        )
+        is_last_release = find_spec("buquet.client.capture") is not None
+        if is_last_release:
+            target, draw = "buquet.client.capture.uuid4", lambda: UUID(int=chance.getrandbits(128))
+        else:
+            target, draw = "buquet.client.submit.promised.secrets.randbits", chance.getrandbits
+        stack.enter_context(mock.patch(target, side_effect=draw))
         if plan.submits == "outbox" and hasattr(sqlalchemy, "Outbox"):
             self._options["outbox"] = outbox = sqlalchemy.Outbox(MetaData())
             outbox.table.create(self._engine)
             # The traffic comes from outside the simulated processes, so it can't start threads.
-            stack.enter_context(mock.patch("buquet.outbox.threads.start", _call_now))
+            module = "outbox.threads" if is_last_release else "client.deferred.patience"
+            stack.enter_context(mock.patch(f"buquet.{module}.call_in_thread", _call_now))
 
     def submit(self, call, *, dies):
         """Commit a call, and return its task's id. With `dies`, crash just after the commit."""
@@ -56,7 +59,7 @@ def _die(session):
     raise Crash
 
 
-def _call_now(function):
+def _call_now(function, *arguments, **_):
     future = Future()
-    call_for(future, function)
+    call_for(future, function, *arguments)
     return future

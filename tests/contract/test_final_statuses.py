@@ -679,6 +679,7 @@ def test_the_table_has_a_script_for_each_way_to_end():
     module = ast.parse(inspect.getsource(transitions))
     functions = {each.name: each for each in module.body if isinstance(each, ast.FunctionDef)}
     del functions["write_note"]  # a note is never unfinished, so it doesn't end
+    del functions["refuse"]  # nor is the task of a refused call
 
     def ends(name):
         for call in ast.walk(functions[name]):

@@ -252,7 +252,7 @@ def test_every_option_of_a_submit_works_on_commit(app):
         has_key = any(
             map(({"unique": True} | options).get, ("unique", "idempotency_key", "order_key"))
         )
-        assert task_id == ("" if has_key else stored.id)
+        assert (app.queue.get(task_id).id, task_id == stored.id) == (stored.id, not has_key)
         direct = options | {"idempotency_scope": f"direct {number}"}
         assert described(stored) == described(app.queue.submit("direct", **direct))
 
@@ -334,18 +334,14 @@ def test_the_index_names_the_limit_so_that_workers_need_not_read_the_task(app):
 
 
 @over()
-def test_a_key_prevents_a_duplicate(app, caplog):
+def test_a_key_prevents_a_duplicate(app):
     app.deploy()
     first = app.submit({"n": 1}, way="single", unique="key")
 
     if app.keeps("a task can have a key"):
         assert app.submit({"n": 1}, unique="key").id == first.id
-    if app.keeps("a conflict is raised"):
-        with pytest.raises((BuquetError, TypeError), match=r"key|unique"):
-            app.submit({"n": 2}, unique="key")
-    else:
+    with pytest.raises((BuquetError, TypeError), match=r"key|unique"):
         app.submit({"n": 2}, unique="key")
-        assert "was not submitted" in caplog.text
     assert len(list(app.queue.list())) == 1
 
 
@@ -441,6 +437,7 @@ def test_a_replacement_does_not_inherit_dependencies(app, on_conflict):
 @over(DJANGO, ["commit"])
 def test_a_dependency_that_was_rolled_back_keeps_no_other_task_from_being_stored(app, caplog):
     app.deploy()
+    assert not app.keeps("a missing dependency is raised")
     called = []
 
     with transaction.atomic():

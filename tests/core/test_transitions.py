@@ -56,6 +56,7 @@ TRANSITIONS: dict[str, tuple[Transition, set[TaskStatus], type[InvalidTransition
     "run now": (transitions.run_now, {P}, CannotRunNow),
     "apply options": (partial(transitions.apply_options, expires_at=None), {P}, InvalidTransition),
     "unblock": (transitions.unblock, {P}, InvalidTransition),
+    "refuse": (partial(transitions.refuse, error="e"), {P}, InvalidTransition),
     "cascade": (
         partial(transitions.cascade, dependency_id="", dependency=None),
         {P},

@@ -30,6 +30,7 @@ TRANSITIONS: dict[str, Callable[[Task, Facts], Task]] = {
     ),
     "complete": lambda task, now: transitions.complete(task, now, output=None),
     "fail": lambda task, now: transitions.fail(task, now, error="e"),
+    "refuse": lambda task, now: transitions.refuse(task, now, error="e"),
     "retry": lambda task, now: transitions.retry(task, now, error="e"),
     "reschedule": lambda task, now: transitions.reschedule(task, now, delay=SECOND),
     "release": transitions.release,

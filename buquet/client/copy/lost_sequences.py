@@ -106,7 +106,7 @@ class LostSequences:
         while chunk := originals[done : done + sequences.MAX_TASKS_PER_BATCH]:
             items = [append.Restored.of(self._source.fill(task)) for task in chunk]
             while items:
-                stored = len(append.store(self._target, items, []))
+                stored = len(append.store(self._target, items))
                 items = items[stored:]
                 done += stored
                 self.counts[chunk[0].order_key or ""] = done

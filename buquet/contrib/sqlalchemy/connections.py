@@ -4,10 +4,8 @@ import re
 from typing import Any
 
 from sqlalchemy.engine import Connection
-from sqlalchemy.exc import DBAPIError
 
-POSTGRESQL_IN_FAILED_TRANSACTION = 3
-"""libpq's `PQTRANS_INERROR`, as psycopg and psycopg2 report it."""
+from buquet.outbox import drivers
 
 _FLAGS = re.IGNORECASE | re.DOTALL | re.VERBOSE
 _COMMENT = r"--[^\n]* | /\*.*?\*/"
@@ -31,9 +29,6 @@ _ACCESS_MODE = re.compile(
     """,
     _FLAGS,
 )
-
-_REFUSED_WRITE = re.compile(r"database is locked|readonly database|^\(?(1290|1792|1836)\b")
-"""How SQLite and the drivers for MariaDB refuse a write. The transaction stays usable."""
 
 
 def is_uncommitted_write(connection: Connection, sql: str) -> bool:
@@ -76,17 +71,11 @@ def would_abort_at_write(connection: Connection) -> bool:
     return next(bool(answer) for answer in answers if answer is not None)
 
 
-def is_refused_write(error: DBAPIError) -> bool:
-    """Return whether a write has failed only because its transaction can't write."""
-    return bool(_REFUSED_WRITE.search(str(error.orig)))
-
-
 def has_failed(connection: Connection) -> bool:
     """Return whether a statement has failed on PostgreSQL, so that only a rollback can follow."""
     if connection.dialect.name != "postgresql" or connection.invalidated or connection.closed:
         return False
-    info = getattr(connection.connection.dbapi_connection, "info", None)
-    return getattr(info, "transaction_status", None) == POSTGRESQL_IN_FAILED_TRANSACTION
+    return drivers.has_failed(connection.connection.dbapi_connection)
 
 
 def holds_locks(connection: Connection) -> bool:

@@ -5,20 +5,20 @@
 import operator
 import re
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from datetime import datetime
 from typing import Any
 
 import sqlalchemy as sa
 from sqlalchemy.engine import Connection, Engine
-from sqlalchemy.exc import DBAPIError, SQLAlchemyError
+from sqlalchemy.exc import DBAPIError, OperationalError, SQLAlchemyError
 from sqlalchemy.pool import SingletonThreadPool, StaticPool
 lazy from sqlalchemy.dialects.mysql import LONGTEXT
 
 from buquet.client import hints
 from buquet.clock import EPOCH, SystemClock
 from buquet.errors import ConfigurationError
-from buquet.outbox.table import TABLE_NAME, Condition, Table
+from buquet.outbox.table import NOT_SERIALIZABLE_SQL, TABLE_NAME, Condition, Table
 
 ContextFactory = Callable[[], AbstractContextManager[object]]
 
@@ -140,6 +140,19 @@ class SqlAlchemyTable(Table):
             return []
         return self._run(lambda connection: list(connection.exec_driver_sql(sql)))
 
+    def harmless_read(self) -> Condition | None:
+        connection = self._bind
+        if not (isinstance(connection, Connection) and connection.in_transaction()):
+            return sa.true()
+        if connection.dialect.name == "postgresql":
+            return sa.literal_column(f"({NOT_SERIALIZABLE_SQL})", sa.Boolean())
+        # Until its first write, SQLite's driver normally runs each statement by itself.
+        if getattr(connection.connection.dbapi_connection, "in_transaction", False):
+            with suppress(OperationalError):
+                _execute(connection, self._table.delete().where(sa.false()))
+        is_serializable = _isolation_level_of(connection) == "SERIALIZABLE"
+        return None if is_serializable and connection.dialect.name != "sqlite" else sa.true()
+
     def is_translated(self) -> bool:
         return self.schema not in (self._table.schema, self._bind.dialect.default_schema_name)
 
@@ -221,10 +234,14 @@ def _execute(connection: Connection, change: Any, values: dict[str, Any] | None 
     return connection.execute(change, values, execution_options={IS_OWN_STATEMENT: True})
 
 
+def _isolation_level_of(connection: Connection) -> str | None:
+    options = connection.get_execution_options()
+    return options.get("isolation_level", connection.default_isolation_level)
+
+
 def _without_strict_isolation(connection: Connection) -> Connection:
     """At PostgreSQL's stricter levels, a relay would fail if another one changed the same row."""
-    options = connection.get_execution_options()
-    level = options.get("isolation_level", connection.default_isolation_level)
+    level = _isolation_level_of(connection)
     if connection.dialect.name == "postgresql" and level in ("REPEATABLE READ", "SERIALIZABLE"):
         return connection.execution_options(isolation_level="READ COMMITTED")
     return connection

@@ -74,7 +74,8 @@ def test_a_hooks_database_error_does_not_roll_back_its_caller(queue, database, e
     with transaction.atomic("shop"):
         save_refund(1)
         with CaptureQueriesContext(database) as counted:
-            getattr(queue, end)(queue.submit("job").id)
+            options = {"at_once": True} if end == "cancel" else {}
+            getattr(queue, end)(queue.submit("job").id, **options)
 
     assert refunds() == [1, 2]
     assert "IntegrityError" in caplog.text

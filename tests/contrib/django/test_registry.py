@@ -12,7 +12,7 @@ from django.db import connections, transaction
 from django.test import TestCase, override_settings
 from django.utils import timezone, translation
 
-from buquet import InvalidOptions, InvalidPayload, Queue, Task, TaskNotFound, TaskStatus
+from buquet import InvalidOptions, InvalidPayload, Queue, Task, TaskStatus
 from buquet.contrib.django import get_queue, submit_on_commit, tasks
 from buquet.contrib.django.backend import BuquetBackend
 from buquet.contrib.django.worker import make_worker
@@ -62,8 +62,7 @@ def test_submit_on_commit_stores_task_under_the_returned_id(
 ) -> None:
     with transaction.atomic():
         task_id = submit_on_commit(thumbnail.prepare(7))
-        with pytest.raises(TaskNotFound):
-            queue.get(task_id)
+        assert not list(queue.list())
 
     assert queue.get(task_id).status is TaskStatus.PENDING
     make_worker(check=False).drain()

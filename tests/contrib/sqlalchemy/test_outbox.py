@@ -25,6 +25,7 @@ from sqlalchemy.dialects import mysql
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from buquet import ConfigurationError, StoreUnavailable
+from buquet.client.deferred import patience
 from buquet.client.prune import Pruner
 from buquet.contrib.flask import Buquet
 from buquet.contrib.sqlalchemy import Outbox, submit_on_commit
@@ -122,7 +123,7 @@ class Site:
 
 @pytest.fixture
 def new_site(database, url, monkeypatch):
-    monkeypatch.setattr(commit, "MAX_SUBMIT_WAIT_SECONDS", 60)  # a busy machine is no outage
+    monkeypatch.setattr(patience, "MAX_WAIT_SECONDS", 60)  # a busy machine is no outage
     monkeypatch.setattr(threads, "QUERY_TIMEOUT_SECONDS", 60)
     defaults = {"SQLALCHEMY_DATABASE_URI": database, "BUQUET_URL": url}
     with ExitStack() as stack:
@@ -416,7 +417,7 @@ def test_a_relay_does_not_inherit_a_strict_isolation_level(new_site, is_executio
 
 
 def test_a_commit_waits_once_for_a_store_that_hangs(site, monkeypatch, caplog):
-    monkeypatch.setattr(commit, "MAX_SUBMIT_WAIT_SECONDS", 0.05)
+    monkeypatch.setattr(patience, "MAX_WAIT_SECONDS", 0.05)
     recovered = threading.Event()
 
     def hang(change, store=site.queue.store.commit):
@@ -425,11 +426,12 @@ def test_a_commit_waits_once_for_a_store_that_hangs(site, monkeypatch, caplog):
 
     with (
         patch.object(site.queue.store, "commit", hang),
-        patch.object(commit, "wait", wraps=commit.wait) as wait,
+        patch.object(patience, "wait", wraps=patience.wait) as wait,
     ):
         site.call(1)
         site.commit(2)
-        assert (wait.call_count, len(site.rows())) == (1, 2)
+        waited_for = {each.args[0][0] for each in wait.call_args_list}
+        assert (len(waited_for), len(site.rows())) == (1, 2)
         recovered.set()
         wait_until(site.stored)  # the abandoned write takes effect after all
     site.forward()
@@ -541,7 +543,7 @@ def test_a_pruning_worker_runs_tasks_but_prunes_nothing_while_its_outbox_is_down
 
 def test_a_running_worker_forwards_rows(site, monkeypatch):
     monkeypatch.setattr(backlog, "POLL_SECONDS", 0.02)
-    monkeypatch.setattr(commit, "MAX_SUBMIT_WAIT_SECONDS", 0)
+    monkeypatch.setattr(patience, "MAX_WAIT_SECONDS", 0)
     worker = site.worker()
 
     with ThreadPoolExecutor() as pool:

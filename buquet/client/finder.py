@@ -1,0 +1,73 @@
+"""Finds tasks by the ids that callers have, which may be those of calls that aren't stored yet."""
+
+from collections.abc import Callable, Iterable, Sequence
+
+from attrs import frozen
+
+from buquet.client.intake import Intake
+from buquet.client.submit.build import CancelTerms, Item
+from buquet.core import id_runs, keys
+from buquet.core.commit import task_in
+from buquet.core.model import Task
+from buquet.errors import InvalidOptions, TaskNotFound, UnknownDependency
+from buquet.ledger import call_ids
+from buquet.ledger.ledger import Ledger
+
+
+@frozen
+class TaskFinder:
+    """Looks in the store. After a miss, it looks in the outbox, and then in the store again."""
+
+    _ledger: Ledger
+    _intake: Intake
+
+    def read(self, task_id: str) -> Task:
+        """Return a task without its large payloads, or raise `TaskNotFound`."""
+        try:
+            return self._read_stored(task_id)
+        except TaskNotFound:
+            if not (unstored := self._intake.unstored_calls()):
+                raise
+        return unstored.task(keys.check_task_id(task_id)) or self._read_stored(task_id)
+
+    def _read_stored(self, given: str) -> Task:
+        task_id = keys.check_task_id(given)
+        [stored_id] = self.resolve([task_id])
+        batch = self._ledger.batch(keys.batch_id_of_task(stored_id))
+        return task_in(batch, given if stored_id == task_id else stored_id)
+
+    def resolve(self, ids: Iterable[str]) -> list[str]:
+        """Replace the ids of stored calls with those of their tasks."""
+        return call_ids.resolve(self._ledger, ids)
+
+    def committed_task(self, task_id: str) -> Task | None:
+        """Return a task from the outbox, for a caller who is about to wait for it."""
+        unstored = self._intake.unstored_calls()
+        if unstored and unstored.own_submit_of(task_id):
+            raise InvalidOptions(
+                f"Task {task_id!r} can't start until your transaction commits. Wait for it after "
+                "the transaction's block."
+            )
+        return unstored.task(task_id) if unstored else None
+
+    def fetch(self, ids: Sequence[str], cancel: CancelTerms | None = None) -> list[str] | None:
+        """Store those of the tasks that are in the outbox, and return all their ids in the store.
+
+        Return None if there is no outbox. With `cancel`, the tasks are stored as cancelled.
+        """
+        if not (unstored := self._intake.unstored_calls()):
+            return None
+        unstored.forward(ids, cancel)
+        return self.resolve(ids)
+
+    def store_with_dependencies(
+        self, store: Callable[[], list[Task]], items: Iterable[Item]
+    ) -> list[Task]:
+        """Call `store`. If a dependency is missing, fetch the items' dependencies and repeat it."""
+        try:
+            return store()
+        except UnknownDependency:
+            needs = " ".join({item.needs for item in items})
+            if not self.fetch(list(id_runs.unpack(needs))):
+                raise
+        return store()
