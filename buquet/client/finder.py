@@ -58,7 +58,16 @@ class TaskFinder:
         if not (unstored := self._intake.unstored_calls()):
             return None
         unstored.forward(ids, cancel)
-        return self.resolve(ids)
+        stored_ids = self.resolve(ids)
+        if cancel:
+            self.fetch_duplicates(stored_ids)
+        return stored_ids
+
+    def fetch_duplicates(self, ids: Iterable[str]) -> None:
+        """Store the outbox's calls with these tasks' keys, before a cancel frees those."""
+        batch_ids = {keys.batch_id_of_task(each) for each in ids if keys.is_derived_id(each)}
+        if batch_ids and (unstored := self._intake.unstored_calls()):
+            unstored.forward_keys(batch_ids)
 
     def store_with_dependencies(
         self, store: Callable[[], list[Task]], items: Iterable[Item]

@@ -7,11 +7,14 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from copy import deepcopy
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from time import monotonic
 
 import pytest
 from botocore.exceptions import ClientError
+from sqlalchemy import MetaData, NullPool, create_engine
+from sqlalchemy.orm import Session
 
 from buquet import (
     Queue,
@@ -22,7 +25,9 @@ from buquet import (
     WaitTimeout,
     Worker,
 )
-from buquet.core.keys import DOORBELL, READY, EndedKey, new_batch_id
+from buquet.client.deferred import patience
+from buquet.contrib.sqlalchemy import Outbox, submit_on_commit
+from buquet.core.keys import ADDRESSES, DOORBELL, READY, EndedKey, new_batch_id
 from buquet.store import journal, walk
 from buquet.store.s3 import S3Store
 from tests.docs.reading import ROOT, blocks
@@ -457,3 +462,19 @@ def test_credentials_that_are_replaced_in_their_file_are_used_from_then_on(
     save(ACCESS_KEY, SECRET_KEY)
 
     store.list("")
+
+
+def test_a_producer_can_submit_in_a_transaction_with_the_outbox(queue_of, tmp_path, monkeypatch):
+    monkeypatch.setattr(patience, "MAX_WAIT_SECONDS", 60)  # a busy machine is no outage
+    engine = create_engine(f"sqlite:///{tmp_path}/site.db", poolclass=NullPool)
+    outbox = Outbox(MetaData())
+    outbox.table.create(engine)
+    producer, reader = queue_of("producer"), queue_of("reader")
+
+    with Session(engine) as session:
+        submit = partial(submit_on_commit, session=session, queue=producer, outbox=outbox)
+        ids = [submit(("waited", number)) for number in range(10)]
+        session.commit()
+
+    assert [reader.get(task_id).input for task_id in ids] == list(range(10))
+    assert len(reader.store.list(ADDRESSES)) == 1

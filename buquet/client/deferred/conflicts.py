@@ -32,8 +32,11 @@ def check(unstored: UnstoredCalls, calls: Sequence[DeferredSubmit]) -> None:
     """
     queue = unstored.queue
     checked = [call for call in calls if _may_conflict(call.item)]
-    # The store first: on SQLite, reading the outbox takes the write lock of the app's database.
+    if not checked:
+        return
+    # The store first, or a wait for it would hold the write lock of the app's SQLite database.
     found = _read_holders(unstored, [call.item for call in checked])
+    unstored.prepare_to_write()
     unstored.read_outbox(call.serial_id for call in checked)
     earlier_by_key: dict[str, list[DeferredCall]] = {}
     for call, (item, stored) in zip(checked, found, strict=True):

@@ -6,16 +6,10 @@ from attrs import define
 
 from buquet.client.deferred.calls import DeferredCall
 from buquet.client.queue import Queue
-from buquet.client.schedules import ScheduleEdit
-from buquet.core import keys
+from buquet.client.schedules import ScheduleEdit, serial_id_of_schedule
 from buquet.core.model import Task
 from buquet.core.schedule import Schedule
 from buquet.core.transitions import Facts
-
-
-def serial_id_of_schedule(name: str) -> str:
-    """Return the serial id of the changes to a schedule."""
-    return keys.derived_batch_id("schedule changes", name)
 
 
 @define(eq=False)

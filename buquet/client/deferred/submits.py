@@ -17,6 +17,7 @@ from buquet.core.model import Batch, Task, changed
 from buquet.core.transitions import Facts, Transition
 from buquet.errors import UniqueConflict, UnknownDependency, shortened
 from buquet.handlers import resolve
+from buquet.handlers.options import OnConflict
 from buquet.ledger import call_ids
 from buquet.ledger.ledger import Ledger
 
@@ -104,7 +105,7 @@ class DeferredSubmit(DeferredCall):
         """Note the latest waiting call with the same serial id, in case that is its `twin`."""
         if not (isinstance(earlier, DeferredSubmit) and self.item.is_unique):
             return
-        if _without_headers(earlier._as_made) == _without_headers(self._as_made):  # noqa: SLF001
+        if _comparable(earlier._as_made) == _comparable(self._as_made):  # noqa: SLF001
             self.twin = earlier
 
     def future_tasks(self, queue: Queue, first_id: str = "") -> list[Task]:
@@ -204,8 +205,11 @@ def _store(ledger: Ledger, items: Sequence[Item], facts: Facts | None) -> list[T
     return insert.store_whole(ledger, items, facts=facts)
 
 
-def _without_headers(item: Item) -> Item:
-    return evolve(item, number=0, options={**item.options, "headers": None})
+def _comparable(item: Item) -> Item:
+    """Return an item without what a duplicate doesn't change in the task that it joins."""
+    replaces = item.options.get("on_conflict") in (OnConflict.REPLACE, OnConflict.DEBOUNCE)
+    ignored: Any = {} if replaces else {"headers": None}
+    return evolve(item, number=0, options={**item.options, **ignored})
 
 
 def _with_fixed_times(item: Item, now: datetime) -> Item:

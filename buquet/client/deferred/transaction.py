@@ -87,6 +87,7 @@ class Transaction(UnstoredCalls, ABC):
         }
         results = self._try_cancel([each for each in ids if each not in calls], terms)
         if self.outbox and (missing := missing_ids(results, results)):
+            self.prepare_to_write()
             calls |= self.outbox.submits_of(missing)
             results |= self._try_cancel([each for each in missing if each not in calls], terms)
         results |= self._cancel_unstored(calls, terms)

@@ -7,10 +7,10 @@ from attrs import define, field
 
 from buquet.client.deferred.calls import DeferredCall, WaitingCalls
 from buquet.client.deferred.cancels import DeferredCancel
-from buquet.client.deferred.schedule_changes import DeferredScheduleChange, serial_id_of_schedule
+from buquet.client.deferred.schedule_changes import DeferredScheduleChange
 from buquet.client.deferred.submits import DeferredSubmit
 from buquet.client.queue import Queue
-from buquet.client.schedules import ScheduleEdit
+from buquet.client.schedules import ScheduleEdit, serial_id_of_schedule
 from buquet.client.submit.build import CancelTerms
 from buquet.core import id_runs, keys
 from buquet.core.model import Task
@@ -22,6 +22,7 @@ class OutboxReader(Protocol):
     def submits_of(self, task_ids: Iterable[str]) -> dict[str, DeferredSubmit]: ...  # noqa: D102
     def calls(self, serial_ids: Collection[str] | None = None) -> list[DeferredCall]: ...  # noqa: D102
     def forward(self, call: DeferredCall, uncommitted: Collection[str]) -> None: ...  # noqa: D102
+    def take_write_lock(self) -> None: ...  # noqa: D102
 
 
 @define(eq=False)
@@ -101,10 +102,21 @@ class UnstoredCalls:
                 call.cancels.append(DeferredCancel(call.serial_id, own_ids, cancel))
             self.outbox.forward(call, {own.receipt for own in self.waiting.with_id(call.serial_id)})
 
-    def forward_schedule(self, name: str) -> None:
-        """Apply the outbox's changes to a schedule, which would otherwise undo a later change."""
-        if self.outbox and (calls := self.outbox.calls([serial_id_of_schedule(name)])):
-            self.outbox.forward(calls[-1], ())
+    def forward_keys(self, serial_ids: Collection[str]) -> None:
+        """Apply the committed calls with these serial ids, so that no later call overtakes them."""
+        if not (self.outbox and serial_ids):
+            return
+        uncommitted = {call.receipt for each in serial_ids for call in self.waiting.with_id(each)}
+        committed = (
+            call for call in self.outbox.calls(serial_ids) if call.receipt not in uncommitted
+        )
+        for last in {call.serial_id: call for call in committed}.values():
+            self.outbox.forward(last, uncommitted)
+
+    def prepare_to_write(self) -> None:
+        """Call this before reading the outbox, if the transaction will then write a row."""
+        if self.outbox:
+            self.outbox.take_write_lock()
 
 
 def _each_once(

@@ -7,7 +7,7 @@ import re
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from datetime import datetime
-from typing import Any
+from typing import Any, cast
 
 import sqlalchemy as sa
 from sqlalchemy.engine import Connection, Engine
@@ -146,12 +146,15 @@ class SqlAlchemyTable(Table):
             return sa.true()
         if connection.dialect.name == "postgresql":
             return sa.literal_column(f"({NOT_SERIALIZABLE_SQL})", sa.Boolean())
+        is_serializable = _isolation_level_of(connection) == "SERIALIZABLE"
+        return None if is_serializable and connection.dialect.name != "sqlite" else sa.true()
+
+    def take_write_lock(self) -> None:
+        connection = cast(Connection, self._bind)
         # Until its first write, SQLite's driver normally runs each statement by itself.
         if getattr(connection.connection.dbapi_connection, "in_transaction", False):
             with suppress(OperationalError):
                 _execute(connection, self._table.delete().where(sa.false()))
-        is_serializable = _isolation_level_of(connection) == "SERIALIZABLE"
-        return None if is_serializable and connection.dialect.name != "sqlite" else sa.true()
 
     def is_translated(self) -> bool:
         return self.schema not in (self._table.schema, self._bind.dialect.default_schema_name)

@@ -7,7 +7,7 @@ from django.conf import settings
 from django.core.management import execute_from_command_line
 from django.core.wsgi import get_wsgi_application
 from django.db import connection, transaction
-from django.http import HttpResponse
+from django.http import HttpResponse, JsonResponse
 from django.urls import path
 
 settings.configure(
@@ -56,7 +56,17 @@ def place_order(_, order, ending):
     return HttpResponse()
 
 
-urlpatterns = [path("<int:order>/<ending>", place_order)]
+def export(_, order):
+    with connection.cursor() as cursor:
+        cursor.execute("INSERT INTO orders VALUES (%s)", [order])
+    keys = {"plain": {}, "unique": {"unique": True}, "ordered": {"order_key": "exports"}}
+    keys["idempotent"] = {"idempotency_key": f"export {order}"}
+    ids = {kind: check.using(**key).submit(order, kind).id for kind, key in keys.items()}
+    ids["dependent"] = check.using(depends_on=list(ids.values())).submit(order, "dependent").id
+    return JsonResponse(ids)
+
+
+urlpatterns = [path("<int:order>/export", export), path("<int:order>/<ending>", place_order)]
 
 if __name__ == "__main__":
     execute_from_command_line()
