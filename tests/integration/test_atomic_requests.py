@@ -99,7 +99,7 @@ def test_a_view_returns_the_id_of_any_task_even_while_the_store_is_down(site):
 
     id_by_kind_by_order = {1: export(1)}
     run(f"ALTER DATABASE {name} ALLOW_CONNECTIONS false")
-    run(f"SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = '{name}'")  # noqa: S608
+    run(f"SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = '{name}'")
     id_by_kind_by_order[2] = export(2)
     assert outbox_size(postgres) == 5
     run(f"ALTER DATABASE {name} ALLOW_CONNECTIONS true")
