@@ -19,13 +19,15 @@ logger = logging.getLogger(__name__)
 
 @define(eq=False)
 class DeferredCancel(DeferredCall):
-    """The cancel of tasks that share a batch or an order key. It is safe to repeat."""
+    """The cancel of tasks that share a key, or have none. It is safe to repeat."""
 
     _serial_id: str
     """The serial id that a submit of those tasks has, so that the two stay in order."""
     task_ids: Sequence[str]
     """The ids of the tasks, or of the calls that create or join them."""
     terms: CancelTerms
+    is_early: bool = False
+    """Whether some of its tasks are still in the outbox, so that it will be repeated."""
 
     @property
     def name(self) -> str:
@@ -35,7 +37,7 @@ class DeferredCancel(DeferredCall):
 
     @property
     def serial_id(self) -> str:
-        """The id of the tasks' batch, or of the first batch of their order key."""
+        """The id of the first task's batch, or of the first batch of its order key."""
         return self._serial_id
 
     def apply(self, queue: Queue, facts: Facts | None = None) -> list[Task]:  # noqa: ARG002
@@ -46,9 +48,9 @@ class DeferredCancel(DeferredCall):
         for result in change.apply(call_ids.resolve(ledger, self.task_ids)).values():
             if isinstance(result, Task):
                 tasks.append(result)
-            elif isinstance(result, TaskError):
-                logger.warning("A cancel was committed, but had no effect: %s", result)
-            else:
+            elif not isinstance(result, TaskError):
                 raise result
+            elif not self.is_early:
+                logger.warning("A cancel was committed, but had no effect: %s", result)
         self.result = tasks
         return tasks

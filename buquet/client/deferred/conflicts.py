@@ -24,6 +24,8 @@ from buquet.ledger.ledger import Ledger
 
 KEYS_PER_READ = 16
 
+_REPLACING = (OnConflict.REPLACE, OnConflict.DEBOUNCE)
+
 
 def check(unstored: UnstoredCalls, calls: Sequence[DeferredSubmit]) -> None:
     """Raise `UniqueConflict` if a call conflicts with a stored task, or with an earlier call.
@@ -31,7 +33,7 @@ def check(unstored: UnstoredCalls, calls: Sequence[DeferredSubmit]) -> None:
     While the store is down, a conflict with a stored task goes unnoticed until the call is stored.
     """
     queue = unstored.queue
-    checked = [call for call in calls if _may_conflict(call.item)]
+    checked = [call for call in calls if _may_conflict(call.item) and not call.twin]
     if not checked:
         return
     # The store first, or a wait for it would hold the write lock of the app's SQLite database.
@@ -87,29 +89,27 @@ def _holder_after(
 ) -> Task | None:
     """Return the task that will hold an item's key once the earlier calls have taken effect."""
     holder = stored
+    replacement = None  # only the last is built, or a loop of debounced calls would be slow
     ids = {stored.id} if stored else set()  # all ids that lead to the holder
     for call in earlier:
         if isinstance(call, DeferredSubmit):
             key = unique.key_of(call.item)
-            if holder is None or _is_succeeded_by(holder, key):
-                [task] = call.future_tasks(queue, call.promised_id)
-                needs = (
-                    holder.needs if holder and holder.status is TaskStatus.PENDING else task.needs
-                )
-                ids = ids if holder and holder.status is TaskStatus.PENDING else set()
-                seconds = key.remembered_for.total_seconds()
-                holder = changed(task, remembered_seconds=seconds, needs=needs)
+            if holder is None or unique.is_followed_up(holder, key):
+                holder, replacement, ids = _task_of(queue, call), None, set()
+            elif holder.status is TaskStatus.PENDING and key.on_conflict in _REPLACING:
+                replacement = call
             ids.add(call.promised_id)
         elif isinstance(call, DeferredCancel) and holder and not ids.isdisjoint(call.task_ids):
             holder = _cancelled(queue, holder, call, unique.key_of(item))
+    if holder and replacement:
+        new = _task_of(queue, replacement)
+        return changed(holder, input=new.input, input_defaults=new.input_defaults)
     return holder
 
 
-def _is_succeeded_by(holder: Task, key: unique.UniqueKey) -> bool:
-    """Return whether a call with this key replaces the holder's input, or follows the holder."""
-    if holder.status is TaskStatus.PENDING:
-        return key.on_conflict in (OnConflict.REPLACE, OnConflict.DEBOUNCE)
-    return unique.is_followed_up(holder, key)
+def _task_of(queue: Queue, call: DeferredSubmit) -> Task:
+    [task] = call.future_tasks(queue, call.promised_id)
+    return changed(task, remembered_seconds=unique.key_of(call.item).remembered_for.total_seconds())
 
 
 def _cancelled(

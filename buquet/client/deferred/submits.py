@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Sequence
 from datetime import datetime
-from functools import partial
+from functools import cached_property, partial
 from typing import Any
 
 from attrs import Factory, define, evolve, field
@@ -42,6 +42,8 @@ class DeferredSubmit(DeferredCall):
     a worker were quick."""
     raises: bool = False
     """Whether its caller is outside a transaction, and so can be told of a refusal."""
+    has_lost_dependency: bool = False
+    """Whether a dependency was neither in the store nor in the outbox."""
     _as_made: Item = field(init=False, default=Factory(lambda self: self.item, takes_self=True))
     """The first item before `fix_times`."""
 
@@ -59,7 +61,7 @@ class DeferredSubmit(DeferredCall):
     def _has_random_key(self) -> bool:
         return self.item.options.get("idempotency_scope") == unique.ON_COMMIT_SCOPE
 
-    @property
+    @cached_property
     def promised_id(self) -> str:
         """The first task's id or, if the store chooses that, the call's id that leads to it."""
         return self.task_id or keys.call_id(self.receipt)
@@ -152,7 +154,9 @@ class DeferredSubmit(DeferredCall):
             # A later call may join a unique task before its cancel, and would find the key free.
             return store(self.items if self.item.is_unique else items, facts)
         except UnknownDependency:
-            if not (items[0].cancel and all(item.cancel for item in items)):
+            if not (
+                self.has_lost_dependency and items[0].cancel and all(it.cancel for it in items)
+            ):
                 raise
         # Otherwise nobody could cancel a task whose dependency was rolled back.
         if self.item.is_unique:

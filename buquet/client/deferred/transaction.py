@@ -29,6 +29,7 @@ CANCEL_MARGIN = timedelta(minutes=1)
 """How long a cancel may take to get from its call to the store."""
 
 BATCHES_PER_READ = 16
+BATCHES_PER_CANCEL = 32
 
 
 class Transaction(UnstoredCalls, ABC):
@@ -69,6 +70,8 @@ class Transaction(UnstoredCalls, ABC):
 
     def add_submits(self, calls: Sequence[DeferredSubmit]) -> None:
         """Let calls wait for the commit, unless one of them raises `UniqueConflict`."""
+        for first in calls[:1]:  # a twin needs no check
+            first.follow(self.waiting.latest_with_id(first.serial_id))
         conflicts.check(self, calls)
         for call in calls:
             call.follow(self.waiting.latest_with_id(call.serial_id))
@@ -91,17 +94,13 @@ class Transaction(UnstoredCalls, ABC):
             calls |= self.outbox.submits_of(missing)
             results |= self._try_cancel([each for each in missing if each not in calls], terms)
         results |= self._cancel_unstored(calls, terms)
-        tasks_by_serial_id: dict[str, dict[str, Task]] = {}
-        for given, task in results.items():
-            if isinstance(task, Task):
-                serial_id = calls[given].serial_id if given in calls else _serial_id_of(task)
-                tasks_by_serial_id.setdefault(serial_id, {})[given] = task
-        for serial_id, tasks in tasks_by_serial_id.items():
-            cancel = DeferredCancel(serial_id, [task.id for task in tasks.values()], terms)
+        tasks = {given: task for given, task in results.items() if isinstance(task, Task)}
+        for serial_id, group in _groups_to_cancel(tasks, calls).items():
+            cancel = DeferredCancel(serial_id, [tasks[given].id for given in group], terms)
             if len(ids) == 1:
                 cancel.listeners.append(partial(_update_only_task, tasks[ids[0]]))
             self._add(cancel)
-            for call in {calls[given] for given in tasks if given in calls}:
+            for call in {calls[given] for given in group if given in calls}:
                 call.cancels.append(cancel)
         return {each: results[each] for each in ids}
 
@@ -131,10 +130,11 @@ class Transaction(UnstoredCalls, ABC):
         results = {}
         for given, call in calls.items():
             task = tasks_by_call[call][keys.task_number(given)]
+            cancelled = terms.applied_to(task, facts)  # which also validates the terms
             if call.item.is_unique:  # it may join a task that is due or running
                 results[given] = changed(task, cancel_requested=True)
             elif call.peers is self.waiting:
-                results[given] = terms.applied_to(task, facts)
+                results[given] = cancelled
             else:
                 results[given] = _expected_result(terms, task, facts)
         return results
@@ -155,8 +155,24 @@ def _expected_result(terms: CancelTerms, task: Task, facts: Facts) -> Task:
     return changed(task, cancel_requested=True) if may_start else changed(cancelled)
 
 
-def _serial_id_of(task: Task) -> str:
-    return sequences.first_batch_id(task.order_key) if task.order_key else task.batch_id
+def _groups_to_cancel(
+    tasks: dict[str, Task], calls: dict[str, DeferredSubmit]
+) -> dict[str, list[str]]:
+    """Group the given ids by the serial id of their cancel."""
+    groups: dict[str, list[str]] = {}
+    keyless: dict[str, list[str]] = {}
+    for given, task in tasks.items():
+        if given in calls:
+            groups.setdefault(calls[given].serial_id, []).append(given)
+        elif task.order_key:
+            groups.setdefault(sequences.first_batch_id(task.order_key), []).append(given)
+        else:
+            by_batch = groups if keys.is_derived_id(task.id) else keyless
+            by_batch.setdefault(task.batch_id, []).append(given)
+    # No other call has to stay in order with these, so they can share rows.
+    for batch_ids in batched(keyless, BATCHES_PER_CANCEL, strict=False):
+        groups[batch_ids[0]] = [given for each in batch_ids for given in keyless[each]]
+    return groups
 
 
 def _update_only_task(task: Task, cancelled: Sequence[Task]) -> None:
