@@ -92,7 +92,7 @@ def _parser() -> argparse.ArgumentParser:
         ("ordered", "plans whose tasks have order keys"),
         ("options", "plans whose producers leave options to the functions"),
         ("deploys", "plans in which deploys add and remove a schedule"),
-        ("outbox", "plans whose batches wait in an outbox, and are also stored by relays"),
+        ("outbox", "plans whose calls wait in an outbox, and are also carried out by relays"),
     ):
         parser.add_argument(
             f"--{family}", action="store_const", dest="family", const=family, help=text

@@ -135,6 +135,8 @@ class Part:
                 self._submit_ordered(act, number)
             elif act.what in submits:
                 submits[act.what](act, number)
+            elif act.what.startswith("commit "):
+                self.outbox.commit_change(self.queue, act)
             elif act.what in ("save", "enable", "disable", "plan"):
                 self._schedule(act)
             elif act.what in ("pause", "resume"):
@@ -174,16 +176,22 @@ class Part:
     def _commit(self, act: Act, number: int) -> None:
         inputs = self._inputs(act, number)
         if act.order:
+            inputs = self._inputs(evolve(act, key=None), number)
             calls = enumerate(_ordered_calls(act, inputs))
             group = [self.queue.intake.item(*call, number=n) for n, call in calls]
         else:
             group = self._group(act, inputs)
-        self._note_tasks(self.outbox.commit(self.queue, group, act.duration))
+        self._note_forwarded(self.outbox.commit(self.queue, group, act))
 
     def forward(self) -> None:
-        """Store the tasks that are still in the outbox."""
-        for task in self.outbox.forward(self.queue):
-            self.server.counts["forwarded"] += 1
+        """Carry out the rows that are still in the outbox."""
+        for tasks in self.outbox.forward(self.queue):
+            self.server.counts["forwarded"] += len(tasks)
+            self._note_forwarded(tasks)
+
+    def _note_forwarded(self, tasks: list[Task]) -> None:
+        self.outbox.rules.see_result(tasks)
+        for task in tasks:
             with suppress(StoreError):  # a task that was stored earlier reads its large input
                 self._note_tasks([task])
 
@@ -558,4 +566,6 @@ def _options(act: Act) -> Any:
         options["delay"] = timedelta(seconds=act.delay)
     if act.key is not None:
         options |= {"unique": act.key, "idempotency_scope": "all", "on_conflict": act.on_conflict}
+    if act.is_idempotent:
+        options["idempotency_key"] = options.pop("unique")
     return options
