@@ -5,6 +5,11 @@ import re
 _POSTGRESQL_IN_FAILED_TRANSACTION = 3
 """libpq's `PQTRANS_INERROR`, as psycopg and psycopg2 report it."""
 
+FAILED_TRANSACTION_WARNING = (
+    "A statement has failed, so PostgreSQL rolls this transaction back instead of committing it. "
+    "These tasks were not submitted: %s."
+)
+
 _REFUSED_WRITE = re.compile(r"database is locked|readonly database|^\(?(1290|1792|1836)\b")
 
 

@@ -149,7 +149,7 @@ class DeferredSubmit(DeferredCall):
         return [changed(task, is_duplicate=True) for task in tasks if is_accepted(task)]
 
     def _store(self, ledger: Ledger, store: Store, facts: Facts | None) -> list[Task]:
-        items = self._items_with_cancels()
+        items = self.items_with_cancels()
         try:
             # A later call may join a unique task before its cancel, and would find the key free.
             return store(self.items if self.item.is_unique else items, facts)
@@ -163,7 +163,8 @@ class DeferredSubmit(DeferredCall):
             return self._store_without_key(ledger, items[0].cancel.applied_to)
         return store([evolve(item, needs="") for item in items], facts)
 
-    def _items_with_cancels(self) -> Sequence[Item]:
+    def items_with_cancels(self) -> Sequence[Item]:
+        """Return the items, each with the terms of its first cancel."""
         terms_by_id: dict[str, CancelTerms] = {}
         for cancel in reversed(self.cancels):
             if not cancel.is_rolled_back:
@@ -226,5 +227,5 @@ def _with_fixed_times(item: Item, now: datetime) -> Item:
         "unique_for": unique.key_of(item).remembered_for if item.is_unique else None,
         "idempotency_ttl": None,
     }
-    was_in_time = bool(terms.expires_at and terms.expires_at > now)
+    was_in_time = item.was_in_time or bool(terms.expires_at and terms.expires_at > now)
     return evolve(item, options=resolve.merged(item.options, resolved), was_in_time=was_in_time)
