@@ -4,10 +4,11 @@
 
 import operator
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from datetime import datetime
-from typing import Any, cast
+from functools import lru_cache
+from typing import Any, NamedTuple, cast
 
 import sqlalchemy as sa
 from sqlalchemy.engine import Connection, Engine
@@ -18,6 +19,7 @@ lazy from sqlalchemy.dialects.mysql import LONGTEXT
 from buquet.client import hints
 from buquet.clock import EPOCH, SystemClock
 from buquet.errors import ConfigurationError
+from buquet.outbox.rows import Row
 from buquet.outbox.table import NOT_SERIALIZABLE_SQL, TABLE_NAME, Condition, Table
 
 ContextFactory = Callable[[], AbstractContextManager[object]]
@@ -90,6 +92,7 @@ class SqlAlchemyTable(Table):
         self._context = context
         self._needs_context = False
         self._table = table
+        self._statements = _statements_of(table)
         self._bind = bind
         self.database = bind.engine.url.database or bind.engine.name
         translations = bind.get_execution_options().get("schema_translate_map") or {}
@@ -101,12 +104,12 @@ class SqlAlchemyTable(Table):
         """Add a row in the transaction of `connection`, and return its id."""
         row = {**values, "created_at": self.now(), "error": ""}
         with self._explaining_missing_table():
-            result = _execute(connection, self._table.insert(), row)
+            result = _execute(connection, self._statements.insert, row)
         return int(result.inserted_primary_key[0])
 
     def undo_insert(self, connection: Connection, row_id: int) -> None:
         """Delete a row in the transaction that has added it."""
-        _execute(connection, self._table.delete().where(self.where(id=row_id)))
+        _execute(connection, self._statements.delete, {"row_id": row_id})
 
     def where(self, **lookups: Any) -> Condition:
         conditions = []
@@ -116,9 +119,15 @@ class SqlAlchemyTable(Table):
         return sa.and_(sa.true(), *conditions)
 
     def select(self, condition: Condition, *columns: str, limit: int | None = None) -> list[Any]:
-        query = sa.select(*map(self._readable_column, columns)).where(condition)
-        query = query.order_by(self._table.c.id).limit(limit)
+        query = _select(self._table, columns).where(condition)
+        query = query.limit(limit)
         return self._run(lambda connection: list(connection.execute(query)))
+
+    def first_with_key(self, batch_id: str, min_id: int, max_id: int) -> Row | None:
+        query = self._statements.first_with_key
+        values = {"key": batch_id, "min_id": min_id, "max_id": max_id}
+        found = self._run(lambda connection: connection.execute(query, values).first())
+        return Row(*found) if found else None
 
     def count_by_backend(self, condition: Condition) -> dict[str, int]:
         backend = self._table.c.backend
@@ -133,7 +142,7 @@ class SqlAlchemyTable(Table):
         return self._change(self._table.update().where(condition).values(values))
 
     def delete(self, row_id: int) -> bool:
-        return self._change(self._table.delete().where(self.where(id=row_id)))
+        return self._change(self._statements.delete, {"row_id": row_id})
 
     def query_postgresql(self, sql: str) -> list[Any]:
         if self._bind.dialect.name != "postgresql":
@@ -169,13 +178,8 @@ class SqlAlchemyTable(Table):
         is_in_memory = isinstance(self._bind.engine.pool, StaticPool | SingletonThreadPool)
         return is_in_memory or isinstance(self._bind, Connection)
 
-    def _readable_column(self, name: str) -> Any:
-        column = self._table.c[name]
-        is_time = isinstance(column.type, sa.DateTime)
-        return sa.cast(column, _LenientTime()).label(name) if is_time else column
-
-    def _change(self, statement: Any) -> bool:
-        return self._run(lambda connection: bool(_execute(connection, statement).rowcount))
+    def _change(self, statement: Any, values: dict[str, Any] | None = None) -> bool:
+        return self._run(lambda connection: bool(_execute(connection, statement, values).rowcount))
 
     def _run[T](self, query: Callable[[Connection], T]) -> T:
         # Leaving the context calls the app's teardown functions, which might close the session
@@ -215,6 +219,32 @@ class SqlAlchemyTable(Table):
                 "migration (in Flask: flask db migrate, then flask db upgrade), or call "
                 f"outbox.table.create(engine). {self.tenant_advice}"
             ) from error
+
+
+class _Statements(NamedTuple):
+    """The statements of every submit. Building one takes as long as running it."""
+
+    insert: Any
+    first_with_key: Any
+    delete: Any
+
+
+@lru_cache
+def _statements_of(table: sa.Table) -> _Statements:
+    in_range = table.c.id.between(sa.bindparam("min_id"), sa.bindparam("max_id"))
+    with_key = _select(table, Row._fields).where(table.c.batch_id == sa.bindparam("key"), in_range)
+    delete = table.delete().where(table.c.id == sa.bindparam("row_id"))
+    return _Statements(table.insert(), with_key.limit(1), delete)
+
+
+def _select(table: sa.Table, names: Sequence[str]) -> Any:
+    columns = (
+        sa.cast(each, _LenientTime()).label(each.name)
+        if isinstance(each.type, sa.DateTime)
+        else each
+        for each in (table.c[name] for name in names)
+    )
+    return sa.select(*columns).order_by(table.c.id)
 
 
 class _LenientTime(sa.types.TypeDecorator):  # type: ignore[type-arg]  # not generic in 1.4
