@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterator
 
 from scripts.bench import (
+    atomic,
     celery_calls,
     commit,
     cores,
@@ -37,6 +38,7 @@ GROUPS: dict[str, Measure] = {
     "urgent": urgent.measure,
     "s3": s3.measure,
     "commit": commit.measure,
+    "atomic": atomic.measure,
     "scale": scale.measure,
     "process": process.measure,
     "isolation": isolation.measure,
