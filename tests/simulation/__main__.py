@@ -89,6 +89,7 @@ def _parser() -> argparse.ArgumentParser:
         ("tenants", "plans whose workers take turns among tenants"),
         ("recovery", "plans with overdue backlogs, and workers that die and are replaced"),
         ("groups", "plans on a store like PostgreSQL, whose groups and notifications go wrong"),
+        ("shared", "plans whose batches are written by the app's own transactions"),
         ("ordered", "plans whose tasks have order keys"),
         ("options", "plans whose producers leave options to the functions"),
         ("deploys", "plans in which deploys add and remove a schedule"),

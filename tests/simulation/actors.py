@@ -36,7 +36,7 @@ from buquet.core.records import ALL_TASK_TYPES
 from buquet.errors import HandlerOutdated, InvalidOptions, InvalidTransition, StoreError
 from buquet.store import Stored
 from buquet.testing import Crash
-from tests.simulation import declaring, deploys, forgetting, operators, resuming
+from tests.simulation import declaring, deploys, forgetting, operators, resuming, sharing
 from tests.simulation.dependency_rules import DependencyRules
 from tests.simulation.engine import START, Process, sleep_until
 from tests.simulation.forwarding import Outbox
@@ -123,6 +123,7 @@ class Part:
 
     def _act(self) -> None:
         submits = {"submit": self._submit, "submit_many": self._submit_many, "commit": self._commit}
+        submits |= dict.fromkeys(sharing.ACTS, partial(sharing.transact, self))
         chores = {
             "forward": self.forward,
             "prune": self._prune,

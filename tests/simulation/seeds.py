@@ -33,6 +33,7 @@ SEARCHED = {
     "ordered": 2000,
     "options": 2000,
     "deploys": 2000,
+    "shared": 2000,
     "outbox": 2000,
 }
 """How many seeds of each family are tried before a fault counts as not found. Any change to the

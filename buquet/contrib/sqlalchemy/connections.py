@@ -71,6 +71,14 @@ def would_abort_at_write(connection: Connection) -> bool:
     return next(bool(answer) for answer in answers if answer is not None)
 
 
+def shareable_driver(connection: Connection) -> Any:
+    """Return the connection of psycopg or psycopg2, if a store could be written through it."""
+    dialect = connection.dialect
+    is_psycopg = dialect.driver in ("psycopg", "psycopg2") and not dialect.is_async
+    is_usable = is_psycopg and not (connection.invalidated or has_failed(connection))
+    return connection.connection.dbapi_connection if is_usable else None
+
+
 def has_failed(connection: Connection) -> bool:
     """Return whether a statement has failed on PostgreSQL, so that only a rollback can follow."""
     if connection.dialect.name != "postgresql" or connection.invalidated or connection.closed:

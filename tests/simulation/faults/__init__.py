@@ -14,6 +14,7 @@ from tests.simulation.faults import (
     protocol,
     recovery,
     resume,
+    sharing,
     tenants,
 )
 
@@ -32,6 +33,7 @@ MODULES = (
     declaring,
     deploys,
     forwarding,
+    sharing,
 )
 CATALOGS = [module.catalog for module in MODULES]
 FAULTS = {fault.name: fault for each in CATALOGS for fault in each.faults}
