@@ -9,7 +9,7 @@ from buquet.client.submit.build import CancelTerms, Item
 from buquet.core import id_runs, keys
 from buquet.core.commit import task_in
 from buquet.core.model import Task
-from buquet.errors import InvalidOptions, TaskNotFound, UnknownDependency
+from buquet.errors import InvalidOptions, StoreError, TaskNotFound, UnknownDependency
 from buquet.ledger import call_ids
 from buquet.ledger.ledger import Ledger
 
@@ -23,12 +23,20 @@ class TaskFinder:
 
     def read(self, task_id: str) -> Task:
         """Return a task without its large payloads, or raise `TaskNotFound`."""
+        if self._intake.has_store_stalled() and (task := self._read_unstored(task_id)):
+            return task
         try:
             return self._read_stored(task_id)
-        except TaskNotFound:
-            if not (unstored := self._intake.unstored_calls()):
+        except (TaskNotFound, StoreError) as error:
+            if task := self._read_unstored(task_id):
+                return task
+            if isinstance(error, StoreError) or not self._intake.unstored_calls():
                 raise
-        return unstored.task(keys.check_task_id(task_id)) or self._read_stored(task_id)
+        return self._read_stored(task_id)
+
+    def _read_unstored(self, task_id: str) -> Task | None:
+        unstored = self._intake.unstored_calls()
+        return unstored.task(keys.check_task_id(task_id)) if unstored else None
 
     def _read_stored(self, given: str) -> Task:
         task_id = keys.check_task_id(given)
@@ -49,6 +57,28 @@ class TaskFinder:
                 "the transaction's block."
             )
         return unstored.task(task_id) if unstored else None
+
+    def committed_tasks(self) -> list[Task]:
+        """Return all tasks in the outbox."""
+        unstored = self._intake.unstored_calls()
+        return unstored.committed_tasks() if unstored else []
+
+    def require_no_waiting_cancel(self, tasks: Sequence[Task], advice: str) -> None:
+        """Raise `InvalidOptions` if this thread's transaction will cancel one of some tasks."""
+        if tasks and (transaction := self._intake.open_transaction()):
+            for task in tasks:
+                if transaction.cancels(task.id):
+                    raise InvalidOptions(
+                        f"Task {task.id!r} isn't cancelled until your transaction commits. "
+                        f"{advice}, or pass at_once=True to cancel."
+                    )
+
+    def check_duplicates(self, tasks: Iterable[Task]) -> None:
+        """Refuse an immediate submit that would be lost with the task that it duplicates."""
+        self.require_no_waiting_cancel(
+            [task for task in tasks if task.is_duplicate and not task.remembered_seconds],
+            "Your submit duplicates it, and would never run. Use the task function's submit",
+        )
 
     def fetch(self, ids: Sequence[str], cancel: CancelTerms | None = None) -> list[str] | None:
         """Store those of the tasks that are in the outbox, and return all their ids in the store.

@@ -24,6 +24,7 @@ class WaitingCalls:
     """The databases in which the transaction has failed to write a row."""
     committed_by_serial_id: dict[str, list[DeferredCall]] = field(factory=dict)
     """The outbox's calls, as they were when the transaction first asked for each serial id."""
+    cancel_by_task_id: dict[str, DeferredCall] = field(factory=dict)
     _calls: list[DeferredCall] = field(factory=list)
     _calls_by_id: defaultdict[str, list[DeferredCall]] = field(factory=lambda: defaultdict(list))
 

@@ -72,7 +72,7 @@ def _read_holders(unstored: UnstoredCalls, items: Sequence[Item]) -> list[tuple[
     with suppress(StoreError):
         for some in batched(items, KEYS_PER_READ, strict=False):
             reads = act_on_each(partial(_read_holder, queue.ledger), some, name="submit")
-            found += unstored.waiting.patience.ask(queue, partial(list, reads))
+            found += unstored.waiting.patience.check(queue, partial(list, reads))
     return found + [(item, None) for item in items[len(found) :]]
 
 

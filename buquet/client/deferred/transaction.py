@@ -2,6 +2,7 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from itertools import batched
@@ -21,6 +22,7 @@ from buquet.client.submit.build import CancelTerms
 from buquet.core import keys, sequences
 from buquet.core.model import Task, TaskStatus, changed
 from buquet.core.transitions import Facts
+from buquet.errors import StoreError
 from buquet.handlers.options import SubmitOptions
 from buquet.ledger import call_ids
 from buquet.ledger.ledger import Ledger
@@ -46,9 +48,10 @@ class Transaction(UnstoredCalls, ABC):
     def save_on_commit(self, save: Callable[[], None]) -> None:
         """Call a function at the commit. It may replace the previous such function."""
 
-    def ask_store[T](self, read: Callable[[], T]) -> T:
+    def ask_store[T](self, read: Callable[[], T], *, is_check: bool = False) -> T:
         """Read from the store, without letting an outage hold up the transaction."""
-        return self.waiting.patience.ask(self.queue, read)
+        patience = self.waiting.patience
+        return (patience.check if is_check else patience.ask)(self.queue, read)
 
     def submit(self, task: NewTask) -> Task:
         """Submit a call at the commit, and return its future task."""
@@ -88,11 +91,8 @@ class Transaction(UnstoredCalls, ABC):
             for each in filter(keys.is_task_id, ids)
             if (call := self.own_submit_of(each))
         }
-        results = self._try_cancel([each for each in ids if each not in calls], terms)
-        if self.outbox and (missing := missing_ids(results, results)):
-            self.prepare_to_write()
-            calls |= self.outbox.submits_of(missing)
-            results |= self._try_cancel([each for each in missing if each not in calls], terms)
+        results, committed = self._find([each for each in ids if each not in calls], terms)
+        calls |= committed
         results |= self._cancel_unstored(calls, terms)
         tasks = {given: task for given, task in results.items() if isinstance(task, Task)}
         for serial_id, group in _groups_to_cancel(tasks, calls).items():
@@ -100,14 +100,39 @@ class Transaction(UnstoredCalls, ABC):
             if len(ids) == 1:
                 cancel.listeners.append(partial(_update_only_task, tasks[ids[0]]))
             self._add(cancel)
+            for task_id in cancel.task_ids:
+                if not self.cancels(task_id):
+                    self.waiting.cancel_by_task_id[task_id] = cancel
             for call in {calls[given] for given in group if given in calls}:
                 call.cancels.append(cancel)
         return {each: results[each] for each in ids}
+
+    def cancels(self, task_id: str) -> bool:
+        """Return whether the commit will cancel a task."""
+        cancel = self.waiting.cancel_by_task_id.get(task_id)
+        return bool(cancel and cancel.is_waiting)
 
     def _add(self, call: DeferredCall) -> None:
         call.peers = self.waiting
         self._wait_for_commit(call)  # first, since it may raise
         self.waiting.add(call)
+
+    def _find(
+        self, ids: Sequence[str], terms: CancelTerms
+    ) -> tuple[TaskOrErrorById, dict[str, DeferredSubmit]]:
+        """Return what `_try_cancel` says of stored tasks, and the outbox's calls for the others."""
+        if self.outbox is None:
+            return self._try_cancel(ids, terms), {}
+        results: TaskOrErrorById = {}
+        if not self.queue.intake.has_store_stalled():
+            with suppress(StoreError):  # it comes again below, unless the outbox has all tasks
+                results = self._try_cancel(ids, terms)
+                ids = missing_ids(results, results)
+        if not ids:
+            return results, {}
+        self.prepare_to_write()
+        calls = self.outbox.submits_of(filter(keys.is_task_id, ids))
+        return results | self._try_cancel([each for each in ids if each not in calls], terms), calls
 
     def _try_cancel(self, ids: Sequence[str], terms: CancelTerms) -> TaskOrErrorById:
         """Return what cancelling stored tasks would do, without changing them."""

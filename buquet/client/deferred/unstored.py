@@ -57,7 +57,15 @@ class UnstoredCalls:
 
     def tasks(self) -> list[Task]:
         """Return all tasks as they would be stored now, newest first."""
-        calls = _each_once(self.outbox.calls() if self.outbox else (), self.waiting)
+        return self._tasks_of(_each_once(self.outbox.calls() if self.outbox else (), self.waiting))
+
+    def committed_tasks(self) -> list[Task]:
+        """Like `tasks`, but without those of this thread's transaction."""
+        own = {call.receipt for call in self.waiting}
+        calls = self.outbox.calls() if self.outbox else ()
+        return self._tasks_of(call for call in calls if call.receipt not in own)
+
+    def _tasks_of(self, calls: Iterable[DeferredCall]) -> list[Task]:
         submits = [call for call in calls if isinstance(call, DeferredSubmit)]
         tasks = [
             task for each in submits for task in each.future_tasks(self.queue, each.promised_id)

@@ -1,4 +1,4 @@
-"""Knows which connections each thread has, and which of them may be read-only.
+"""Knows which connections each thread has, which may be read-only, and which were given up.
 
 Django hides a thread's connections from other threads, and asking PostgreSQL whether a transaction
 is read-only would cost every transaction a statement.
@@ -7,6 +7,7 @@ is read-only would cost every transaction a statement.
 import re
 import threading
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
@@ -32,8 +33,20 @@ def may_be_read_only(connection: Any) -> bool:
     return bool(is_set) or connection not in _never_read_only
 
 
+def is_given_up(connection: Any) -> bool:
+    """Return whether the app has called `set_rollback(True)`, and so knows of the rollback."""
+    # Django starts a new list of callbacks at each rollback.
+    return getattr(connection, "_buquet_given_up", None) is connection.run_on_commit
+
+
+def _set_rollback(connection: Any, rollback: bool) -> None:
+    type(connection).set_rollback(connection, rollback)
+    connection._buquet_given_up = connection.run_on_commit if rollback else None  # noqa: SLF001
+
+
 def _watch(*, connection: Any, **_: Any) -> None:
     _connections_by_thread.setdefault(threading.current_thread(), WeakSet()).add(connection)
+    connection.set_rollback = partial(_set_rollback, connection)
     if connection.vendor == "postgresql" and _note_statement not in connection.execute_wrappers:
         connection.execute_wrappers.insert(0, _note_statement)  # Django pops the app's from the end
         _never_read_only.add(connection)

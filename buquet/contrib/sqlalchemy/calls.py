@@ -25,12 +25,15 @@ from buquet.contrib.sqlalchemy.outbox import (
 from buquet.contrib.sqlalchemy.table import SqlAlchemyTable
 from buquet.contrib.sqlalchemy.transactions import (
     Leftovers,
+    State,
     add_call,
     can_query,
+    is_doomed,
     open_blocks,
     save_on_commit,
     transaction_of,
 )
+from buquet.errors import BuquetError
 from buquet.outbox.lookup import Lookup
 from buquet.outbox.relay import Relay
 
@@ -56,9 +59,11 @@ class SessionCalls(Transaction):
         self._app_outbox = outbox
         self._leftovers = leftovers
         self._is_on_commit = is_on_commit
-        known = transaction_of(session).calls_by_queue if session.in_transaction() else {}
+        state = transaction_of(session) if session.in_transaction() else State()
         lookup = Lookup(queue, partial(self._relays, outbox)) if outbox else None
-        super().__init__(queue, lookup, known.setdefault(queue, WaitingCalls()))
+        super().__init__(queue, lookup, state.calls_by_queue.setdefault(queue, WaitingCalls()))
+        dialects = {connection.dialect.name for connection in state.connections}
+        self.waiting.patience.has_database_lock = "sqlite" in dialects
 
     def _relays(self, outbox: Outbox) -> list[Relay]:
         """Return the outbox on the session's connection. A second one could exhaust the pool."""
@@ -71,6 +76,12 @@ class SessionCalls(Transaction):
 
     def _wait_for_commit(self, call: DeferredCall) -> None:
         session = self._session
+        if not self._is_on_commit and is_doomed(session):
+            raise BuquetError(
+                "An error has occurred in this session's transaction, so it can only be rolled "
+                "back, and this call would be discarded. Call session.rollback() first. To go on "
+                "after an error, put the code that may fail in session.begin_nested()."
+            )
         leftovers = self._leftovers()
         add_call(
             session, self.queue, call, self._app_outbox, leftovers, is_on_commit=self._is_on_commit

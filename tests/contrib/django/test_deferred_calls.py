@@ -11,7 +11,8 @@ from urllib.parse import urljoin
 
 import pytest
 from django.core.management import call_command
-from django.db import transaction
+from django.db import IntegrityError, transaction
+from django.db.transaction import TransactionManagementError
 from django.dispatch import Signal
 from django.test import override_settings
 from werkzeug.test import Client
@@ -24,6 +25,7 @@ from buquet import (
     WaitTimeout,
     connect,
 )
+from buquet.client import intake
 from buquet.client.deferred import patience
 from buquet.contrib.django import get_queue
 from buquet.contrib.django.outbox import table
@@ -31,6 +33,7 @@ from buquet.contrib.django.outbox.relay import backlog_of
 from buquet.contrib.django.worker import make_worker
 from buquet.core import keys
 from buquet.dashboard import Dashboard, Viewer
+from buquet.testing import FakeClock
 from tests.contrib.django.project.outbox import as_in_test_case, outbox_migrated
 from tests.contrib.django.project.settings import BACKEND
 from tests.contrib.django.project.shop.tasks import add, thumbnail
@@ -306,7 +309,112 @@ def test_an_immediate_change_to_a_schedule_is_not_undone_by_the_outbox(queue):
     assert queue.schedules.get("report").input == 2
 
 
+# --- outages
+
+
+@contextmanager
+def store_stalled():
+    """Make every request hang. Yield the timeouts with which callers then wait for them."""
+    timeouts = []
+    resume = threading.Event()
+
+    def hang(*_, **__):
+        resume.wait()
+        raise StoreUnavailable("down")
+
+    def time_out(_, seconds):
+        timeouts.append(seconds)
+        time.advance(seconds)
+
+    time = FakeClock()
+    with (
+        patch.multiple(get_queue().store, get=hang, put=hang, commit=hang, list=hang),
+        patch.multiple(patience, _clock=time, wait=time_out, MAX_WAIT_SECONDS=2),
+        patch.object(intake, "SystemClock", lambda: time),
+    ):
+        try:
+            yield timeouts
+        finally:
+            resume.set()
+
+
+def test_a_stalled_store_does_not_keep_sqlites_lock_from_other_requests():
+    seconds_with_lock = []
+    with store_stalled() as timeouts:
+        for number in range(3):
+            with transaction.atomic():
+                thumbnail.using(idempotency_key=f"a{number}").submit(1)
+                thumbnail.using(idempotency_key=f"b{number}").submit(1)
+                get_queue().schedules.delete("report", missing_ok=True)
+                seconds_with_lock.append(sum(timeouts))
+            assert sum(timeouts) == pytest.approx(2)
+            timeouts.clear()
+
+    assert seconds_with_lock == pytest.approx([0.75, 0.1, 0.1])
+
+
+@any_kind
+@pytest.mark.parametrize("outage", [store_down, store_stalled])
+def test_an_id_works_while_the_store_is_down(queue, key, outage):
+    with outage():
+        with transaction.atomic():
+            task_id = thumbnail.using(**key).submit(1).id
+        assert queue.get(task_id).status == "pending"
+        with transaction.atomic():
+            queue.cancel(task_id)
+    forward()
+
+    assert queue.get(task_id).status == "cancelled"
+
+
+@any_kind
+@pytest.mark.parametrize("method", ["cancel_many", "cancel_by_type"])
+def test_an_immediate_filter_matches_tasks_in_the_outbox(queue, key, method):
+    left_in_outbox(**key)
+    with transaction.atomic():
+        thumbnail.submit(2)
+        report = getattr(queue, method)(task_type=thumbnail.task_type, at_once=True)
+    forward()
+
+    assert (len(report.cancelled), list(report.not_found)) == (1, [])
+    assert sorted(task.status for task in queue.list()) == ["cancelled", "pending"]
+
+
 # --- which calls wait
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda queue, _: queue.submit("job", unique="key"),
+        lambda queue, _: queue.submit_many([("job", None)], unique="key"),
+        lambda queue, task: queue.wait(task.id, timeout=0),
+    ],
+)
+def test_an_immediate_call_does_not_count_on_a_cancel_that_waits(queue, call):
+    task = queue.submit("job", unique="key")
+    with transaction.atomic():
+        with transaction.atomic():
+            queue.cancel(task.id)
+            with pytest.raises(InvalidOptions, match="at_once"):
+                call(queue, task)
+            transaction.set_rollback(True)
+        assert queue.submit("job", unique="key").is_duplicate
+
+
+def test_a_swallowed_error_lets_no_task_run_without_its_data(queue):
+    with transaction.atomic():
+        transaction.set_rollback(True)
+    with transaction.atomic():
+        try:
+            with transaction.atomic(savepoint=False):
+                raise IntegrityError
+        except IntegrityError:
+            alert = thumbnail.submit(1)
+        with pytest.raises(TransactionManagementError, match="atomic block of its own"):
+            thumbnail.submit(2)
+
+    assert [task.id for task in queue.list()] == [alert.id]
 
 
 def test_calls_are_immediate_once_the_transaction_can_only_be_rolled_back(queue):

@@ -24,7 +24,7 @@ from flask_sqlalchemy.session import Session as FlaskSession
 from sqlalchemy.dialects import mysql
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
-from buquet import ConfigurationError, StoreUnavailable
+from buquet import BuquetError, ConfigurationError, StoreUnavailable
 from buquet.client.deferred import patience
 from buquet.client.prune import Pruner
 from buquet.contrib.flask import Buquet
@@ -125,6 +125,7 @@ class Site:
 def new_site(database, url, monkeypatch):
     monkeypatch.setattr(patience, "MAX_WAIT_SECONDS", 60)  # a busy machine is no outage
     monkeypatch.setattr(threads, "QUERY_TIMEOUT_SECONDS", 60)
+    monkeypatch.setattr(backlog, "FIRST_READ_SECONDS", 60)
     defaults = {"SQLALCHEMY_DATABASE_URI": database, "BUQUET_URL": url}
     with ExitStack() as stack:
         yield lambda **config: Site(stack, defaults | config)
@@ -202,11 +203,29 @@ def test_a_submit_is_immediate_beside_a_locking_cte_and_after_a_failed_statement
     assert site.stored() == [1]
 
     site.session.execute(sa.insert(site.Member).values(id=1))
-    with pytest.raises(sa.exc.DataError):
+    try:
         site.session.execute(sa.text("SELECT 1 / 0"))
-    site.job.submit(2)
+    except sa.exc.DataError:
+        site.job.submit(2)
+    with pytest.raises(BuquetError, match="can only be rolled back"):
+        site.job.submit(3)
 
     assert site.stored() == [1, 2]
+
+
+@ON_SQLITE
+def test_a_worker_does_not_start_a_task_whose_cancel_is_in_the_outbox(site):
+    cancelled, _ = site.job.submit(1), site.job.submit(2)
+    site.session.add(site.Member(id=1))
+    site.queue.cancel(cancelled.id)
+    with site.store_down():
+        site.session.commit()
+
+    with patch.object(backlog.Backlog, "_relay_database", return_value=0):  # a slow relay
+        site.buquet.worker(site.app, check=False, threads=1).run(burst=True)
+    site.forward()
+
+    assert (site.ran, site.queue.get(cancelled.id).status) == ([2], "cancelled")
 
 
 def statements_of(engine):

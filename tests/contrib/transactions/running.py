@@ -322,7 +322,8 @@ class Run:
         if step.method == "cancel" and tasks[0] and model.is_refused(tasks[0]):
             errors = {CannotCancel, SUCCESS} if targets[0] in self.unstored else {CannotCancel}
         if self.is_down and not all(are_own):
-            errors = {StoreError}
+            may_be_in_outbox = all(each in self.unstored for each in targets)
+            errors = {StoreError, *(errors if may_be_in_outbox else ())}
         if (result := self.call(step, errors, waits=waits)) is None:
             return
         if step.method == "cancel_many":
@@ -347,8 +348,8 @@ class Run:
             return
         target = self.submits[step.name]
         errors = _errors_like(expected := self.expected(step, waits=True))
-        if self.is_down:
-            errors = {StoreError, SUCCESS} if target in self.model.waiting else {StoreError}
+        if self.is_down and target not in self.model.waiting:
+            errors = {StoreError, *(errors if target in self.unstored else ())}
         if (task := self.call(step, errors, waits=True)) is None:
             return
         plain = self.model.after(*self.model.waiting, step).queue
