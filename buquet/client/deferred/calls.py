@@ -20,6 +20,7 @@ class WaitingCalls:
     patience: Patience = field(factory=Patience)
     has_left_rows: bool = False
     """Whether the commit has met an outage, and leaves its remaining rows to a worker."""
+    has_keyed_submit: bool = False
     unwritable_databases: set[str] = field(factory=set)
     """The databases in which the transaction has failed to write a row."""
     committed_by_serial_id: dict[str, list[DeferredCall]] = field(factory=dict)

@@ -74,7 +74,10 @@ def _accepts(queue: Queue, call: DeferredCall, driver: Any, place: Hashable) -> 
 def _is_plain(call: DeferredCall) -> bool:
     """Return whether a call needs no read of the store, and no object other than its batch."""
     return isinstance(call, DeferredSubmit) and all(
-        item.batch_id and not item.needs and item.size <= MAX_INLINE_BYTES for item in call.items
+        item.batch_id
+        and not (item.needs or item.is_due_when_stored)
+        and item.size <= MAX_INLINE_BYTES
+        for item in call.items
     )
 
 

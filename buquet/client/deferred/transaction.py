@@ -7,6 +7,8 @@ from datetime import timedelta
 from functools import partial
 from itertools import batched
 
+from attrs import evolve
+
 from buquet.client.change.actions import bulk_change
 from buquet.client.change.update import TaskOrErrorById, missing_ids
 from buquet.client.deferred import conflicts, futures
@@ -78,6 +80,10 @@ class Transaction(UnstoredCalls, ABC):
         conflicts.check(self, calls)
         for call in calls:
             call.follow(self.waiting.latest_with_id(call.serial_id))
+            if not call.item.batch_id:
+                self.waiting.has_keyed_submit = True
+            elif self.waiting.has_keyed_submit:  # which becomes due only at the commit
+                call.items = [evolve(item, is_due_when_stored=True) for item in call.items]
             self._add(call)
 
     def change_schedule(self, edit: ScheduleEdit) -> None:

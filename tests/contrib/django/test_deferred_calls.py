@@ -309,6 +309,19 @@ def test_an_immediate_change_to_a_schedule_is_not_undone_by_the_outbox(queue):
     assert queue.schedules.get("report").input == 2
 
 
+@any_kind
+def test_tasks_become_due_in_the_order_of_their_calls(queue, key, clock):
+    queue.ledger.observers.append(lambda _: clock.advance(0.01))
+    tasks = []
+    with transaction.atomic():
+        for options in ({}, key, {}):
+            tasks.append(thumbnail.using(**options).submit(1))
+            clock.advance(0.01)
+    entries = sorted((each.entry for each in queue.ledger.entries()), key=lambda it: it.position)
+
+    assert [entry.batch_id for entry in entries] == [task.batch_id for task in tasks]
+
+
 # --- outages
 
 
