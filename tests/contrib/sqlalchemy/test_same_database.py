@@ -112,8 +112,8 @@ def test_concurrent_serializable_transactions_all_commit(server, driver, written
             with Session(engine) as session, session.begin():
                 with on_commit(session=session, queue=queue, outbox=outbox):
                     job.submit(1)
-                    job.using(unique=f"{number}-{each}").submit(2)
-                    queue.cancel(job.submit(3).id)
+                    queue.cancel(job.submit(2).id)
+                    job.using(unique=f"{number}-{each}").submit(3)
                     queue.cancel(stored[number * rounds + each].id)
                 all_are_open.wait()
 

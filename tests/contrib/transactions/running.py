@@ -7,6 +7,7 @@ may overtake the rows in the outbox.
 import traceback
 from contextlib import closing, contextmanager, suppress
 
+from attrs import evolve
 from django.core.management import CommandError
 
 from buquet import (
@@ -380,6 +381,8 @@ class Run:
             errors = {StoreError, *may_succeed, *(errors if is_own else ())}
         found = self.call(step, errors, waits=waits)
         if found and is_known:
+            if self.is_down and step.method == "save":  # only the store knows if it was disabled
+                found = evolve(found, is_enabled=expected.is_enabled)
             wanted = model.describe_schedule(expected)
             require_equal(model.describe_schedule(found), wanted, "a schedule differs")
 
