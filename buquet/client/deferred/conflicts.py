@@ -91,16 +91,21 @@ def _holder_after(
     holder = stored
     replacement = None  # only the last is built, or a loop of debounced calls would be slow
     ids = {stored.id} if stored else set()  # all ids that lead to the holder
+    unstored_ids = set()
     for call in earlier:
         if isinstance(call, DeferredSubmit):
+            unstored_ids.add(call.promised_id)
             key = unique.key_of(call.item)
             if holder is None or unique.is_followed_up(holder, key):
                 holder, replacement, ids = _task_of(queue, call), None, set()
             elif holder.status is TaskStatus.PENDING and key.on_conflict in _REPLACING:
                 replacement = call
             ids.add(call.promised_id)
-        elif isinstance(call, DeferredCancel) and holder and not ids.isdisjoint(call.task_ids):
-            holder = _cancelled(queue, holder, call, unique.key_of(item))
+        elif isinstance(call, DeferredCancel) and holder:
+            if stored and stored.id in ids:  # a call with this key may have been stored before it
+                ids |= set(filter(keys.is_call_id, call.task_ids)) - unstored_ids
+            if not ids.isdisjoint(call.task_ids):
+                holder = _cancelled(queue, holder, call, unique.key_of(item))
     if holder and replacement:
         new = _task_of(queue, replacement)
         return changed(holder, input=new.input, input_defaults=new.input_defaults)

@@ -265,9 +265,19 @@ class Run:
             self.stuck.add(step.name)
         if waits and step.key:
             errors |= self.other_ends_of_keyed_call(step)
+        if not waits and self.duplicates_cancelled_task(step):
+            errors |= {InvalidOptions}
         results = self.attempt(step, lambda: self.submit_in_app(step), errors, waits=waits)
+        if self.lines[-1].endswith("InvalidOptions"):  # it may have replaced the task's input
+            self.model.done.append(step)
         if results is not None:
             self.keep_results(step, results, waits=waits)
+
+    def duplicates_cancelled_task(self, step):
+        """Return whether an immediate submit may join a task that the commit will cancel."""
+        cancels = [each for each in self.model.waiting if isinstance(each, Cancel)]
+        keys = {self.submits[name].key for cancel in cancels for name in cancel.names}
+        return bool(step.key) and step.key in keys
 
     def keep_results(self, step, results, *, waits):
         for name, result in zip(step.names, results, strict=True):

@@ -12,7 +12,7 @@ from tests.support.marks import heavy
 @pytest.mark.parametrize(
     ("database", "store", "seeds"),
     [
-        ("sqlite", "sqlite", (*range(20), 2248, 2486)),
+        ("sqlite", "sqlite", (*range(20), 2248, 2486, 710107, 710853)),
         ("postgres", "postgres", range(100, 108)),
         ("mariadb", "seaweed", range(200, 204)),
         heavy("postgres", "sqlite", range(300, 340)),
