@@ -307,7 +307,9 @@ def test_a_preloaded_site_keeps_its_data_outbox_and_queue_in_postgresql(postgres
         tasks = [queue.get(task_id) for task_id in task_ids]
     assert [(task.status, task.attempt) for task in tasks] == [("completed", 1)] * 160
     rows = "SELECT count(*), nextval(pg_get_serial_sequence('{0}', 'id')) - 1 FROM {0}"
-    assert postgres.run(url, rows.format("buquet_outbox")) == "0|160"
+    left, written = map(int, postgres.run(url, rows.format("buquet_outbox")).split("|"))
+    # A process uses the outbox only until its first commit has shown where the store is.
+    assert (left, written in range(20, 161, 20)) == (0, True)
 
 
 WITH_WORKER = {
