@@ -1,6 +1,7 @@
 """Finds tasks by the ids that callers have, which may be those of calls that aren't stored yet."""
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from contextlib import closing
 
 from attrs import frozen
 
@@ -79,6 +80,14 @@ class TaskFinder:
             [task for task in tasks if task.is_duplicate and not task.remembered_seconds],
             "Your submit duplicates it, and would never run. Use the task function's submit",
         )
+
+    def checking_duplicates(self, tasks: Generator[Task]) -> Iterator[Task]:
+        """Yield a stream's tasks, and apply `check_duplicates` to each."""
+        with closing(tasks):  # or its threads would outlive an error
+            for task in tasks:
+                if task.is_duplicate:
+                    self.check_duplicates([task])
+                yield task
 
     def fetch(self, ids: Sequence[str], cancel: CancelTerms | None = None) -> list[str] | None:
         """Store those of the tasks that are in the outbox, and return all their ids in the store.

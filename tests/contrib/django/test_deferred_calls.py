@@ -401,6 +401,7 @@ def test_an_immediate_filter_matches_tasks_in_the_outbox(queue, key, method):
     [
         lambda queue, _: queue.submit("job", unique="key"),
         lambda queue, _: queue.submit_many([("job", None)], unique="key"),
+        lambda queue, _: list(queue.submit_stream([("job", None)], unique="key")),
         lambda queue, task: queue.wait(task.id, timeout=0),
     ],
 )
