@@ -15,6 +15,7 @@ from buquet.client.intake import NewTask, PreparedOptions, Submission
 from buquet.client.queue import Queue
 from buquet.client.submit import append, build, insert, promised, unique
 from buquet.client.submit.build import Item
+from buquet.concurrency import hosts
 from buquet.core import payload
 from buquet.errors import InvalidOptions, InvalidPayload
 from buquet.handlers import resolve
@@ -28,6 +29,7 @@ def prepare(queue: Queue | None, call: TypeInputOptions) -> TypeInputOptions:
     task_type, input, given = call
     input = copy_of_input(input)
     options = PreparedOptions(_copy_of_options(given))
+    options.tenant_schema = hosts.tenant_schema() or None
     if (own := getattr(given, "own", None)) is not None:
         options.own = _copy_of_options(own)
     copy = task_type, input, cast(SubmitOptions, options)
@@ -141,7 +143,8 @@ def _capture(
             # Options passed to `submit_many` later may make these options valid, for example by
             # adding a unique key. If they don't, `submit_many` rejects the call.
             options = {"headers": submission.headers}
-        item = intake.item(task_type, input, options)
+        tenant_schema = getattr(given, "tenant_schema", None)
+        item = intake.item(task_type, input, options, tenant_schema=tenant_schema)
         if item.is_unique:
             unique.key_of(item)  # which validates the key's options
         elif batch_id and not item.order_key:
