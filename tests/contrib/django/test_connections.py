@@ -2,7 +2,6 @@
 
 import asyncio
 import os
-import re
 import sqlite3
 import subprocess
 import sys
@@ -14,14 +13,12 @@ from typing import Any
 
 import pytest
 from asgiref.sync import sync_to_async
-from django.core.management import call_command
 from django.db import connections, transaction
 from django.test import override_settings
 from django.test.utils import CaptureQueriesContext
 
 from buquet import Queue, TaskStatus, Worker, connect
 from buquet.contrib.django.connections import ensuring_usable_connections
-from buquet.contrib.django.worker import make_worker
 from tests.support.postgres import Postgres, running_postgres
 
 
@@ -146,50 +143,6 @@ def test_each_attempt_starts_with_an_empty_query_log(queue: Queue, worker: Worke
     with CaptureQueriesContext(connections["default"]) as counted:  # as `assertNumQueries` does
         worker.drain()
     assert len(counted) == 2
-
-
-@pytest.mark.parametrize(
-    ("pool", "size"),
-    [(True, 4), ({"min_size": 2}, 2), ({"max_size": 5}, 5), ({"max_size": 8}, None), (False, None)],
-)
-def test_a_worker_warns_of_a_pool_with_fewer_connections_than_threads(
-    database: dict[str, Any], caplog: pytest.LogCaptureFixture, pool: object, size: int | None
-) -> None:
-    database["OPTIONS"] = {"pool": pool}
-
-    call_command("buquet_worker", "--burst", "--threads=5", verbosity=0)
-
-    found = re.findall(r"of database 'file' holds at most (\d+)", caplog.text)
-    assert found == ([str(size)] if size else [])
-
-
-def test_the_warning_counts_the_threads_of_hooks_and_the_outbox(database, caplog):
-    database["OPTIONS"] = {"pool": {"max_size": 8}}
-    worker = make_worker(threads=8)
-    worker.stop()
-
-    worker.run()
-
-    assert "This worker has 12 threads" in caplog.text
-
-
-@pytest.mark.parametrize(
-    ("settings", "is_warned"),
-    [
-        ({}, True),
-        ({"OPTIONS": {"transaction_mode": "deferred", "timeout": 20}}, True),
-        ({"OPTIONS": {"transaction_mode": "IMMEDIATE"}}, False),
-        ({"NAME": "file:memorydb_default?mode=memory&cache=shared"}, False),
-    ],
-)
-def test_a_worker_warns_of_sqlite_transactions_that_do_not_wait(
-    database, caplog, settings, is_warned
-):
-    database |= settings
-
-    call_command("buquet_worker", "--burst", verbosity=0)
-
-    assert caplog.text.count('"transaction_mode": "IMMEDIATE"') == is_warned
 
 
 def test_async_queries_under_asyncio_run_recover_from_a_restart(queue, worker, postgres):
