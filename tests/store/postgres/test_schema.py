@@ -133,3 +133,46 @@ def test_an_app_with_its_own_search_path_has_its_own_queue(postgres, url):
     submit(blogs_url, 2)
 
     assert (inputs(url), inputs(blogs_url)) == ([1], [2])
+
+
+@pytest.mark.parametrize("has_own_schema", [False, True])
+@pytest.mark.parametrize("lockdown", ["REVOKE ALL ON SCHEMA public FROM PUBLIC", "DROP SCHEMA public"])
+def test_a_role_that_cannot_use_public_finds_the_queue(
+    postgres, url, modest_url, lockdown, has_own_schema
+):
+    role = modest_url.partition("//")[2].partition(":")[0]
+    submit(url, 1)
+    postgres.run(url, f"REVOKE ALL ON SCHEMA public FROM {role}; {lockdown}")
+    if has_own_schema:
+        postgres.run(url, f"CREATE SCHEMA AUTHORIZATION {role}")
+    with pytest.raises(StoreAccessDenied):
+        inputs(modest_url)
+    postgres.run(url, f"GRANT USAGE ON SCHEMA buquet_queue TO {role}")
+    postgres.run(url, f"GRANT SELECT, INSERT, UPDATE, DELETE ON buquet_queue.buquet TO {role}")
+
+    submit(modest_url, 2)
+
+    assert (inputs(modest_url), postgres.run(url, TABLES)) == ([1, 2], "buquet_queue")
+
+
+@pytest.mark.parametrize("schema", ["public", "Jobs"])
+def test_a_queue_in_a_schema_that_the_role_cannot_use_is_not_taken_for_empty(
+    postgres, url, modest_url, schema
+):
+    role = modest_url.partition("//")[2].partition(":")[0]
+    postgres.run(url, f'CREATE SCHEMA IF NOT EXISTS "{schema}"; CREATE SCHEMA AUTHORIZATION {role}')
+    postgres.run(url, CREATE_TABLE.format(table=f'"{schema}".buquet'))
+    postgres.run(url, f"REVOKE ALL ON SCHEMA public FROM PUBLIC, {role}")
+    postgres.run(url, f"""ALTER ROLE {role} SET search_path = "$user", "Jobs", PUBLIC""")
+
+    for use in (submit, inputs):
+        with pytest.raises(StoreAccessDenied, match=f"schema {schema}"):
+            use(modest_url)
+
+
+def test_a_database_without_public_gets_a_queue_in_its_own_schema(postgres, url):
+    postgres.run(url, "DROP SCHEMA public")
+
+    submit(url, 1)
+
+    assert (inputs(url), postgres.run(url, TABLES)) == ([1], "buquet_queue")
