@@ -54,6 +54,8 @@ class Site:
     worker: str
     import_tasks: Callable[[], object] = lambda: None
     """Imports the modules that declare the site's tasks and hooks."""
+    require_store: Callable[[str], object] = lambda _: None
+    """Raises an error if the site lacks a store for the command with this name."""
     set_environment: Callable[[], object] = lambda: None
     """Sets the environment variables by which worker processes find the site."""
     stored_call: Callable[[Call], Call] = lambda call: call
@@ -141,6 +143,8 @@ class Session:
         if self.site and (self.url is None or self.site.has_plugin_store_at(self.url)):
             self.site.import_tasks()
             queue = self.site.queue
+            command = self.root_context.invoked_subcommand if self.root_context else None
+            self.site.require_store(command or "")
             if url_of(queue.store) == "memory:" and is_test_run():
                 return queue
             _refuse_memory_url(url_of(queue.store))

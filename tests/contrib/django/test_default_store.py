@@ -7,7 +7,7 @@ from pathlib import Path
 from unittest.mock import patch
 
 import pytest
-from django.core.management import call_command
+from django.core.management import CommandError, call_command
 from django.db import connections, transaction
 from django.test import override_settings
 
@@ -89,6 +89,40 @@ def test_checks_pass_and_existing_tasks_can_be_inspected(capsys):
     assert get_queue().get(task.id).status == "cancelled"
 
 
+@pytest.mark.usefixtures("production")
+@pytest.mark.parametrize("has_file", [False, True])
+@pytest.mark.parametrize(
+    "command",
+    [
+        "buquet sweep",
+        "buquet prune --older-than 7d",
+        "buquet_sweep",
+        "buquet_prune --older-than 7d",
+    ],
+)
+def test_cron_jobs_fail_without_a_store(command, has_file, capsys):
+    with override_settings(DEBUG=True):
+        if has_file:
+            thumbnail.submit(1)
+        call_command(*command.split())
+
+    with pytest.raises(CommandError) as refusal:
+        call_command(*command.split())
+
+    assert REFUSAL in str(refusal.value) + capsys.readouterr().err
+
+
+@pytest.mark.usefixtures("production")
+@pytest.mark.parametrize("command", ["list", "stats", "pause"])
+def test_commands_fail_instead_of_finding_an_empty_default_file(command, tmp_path, capsys):
+    with pytest.raises(CommandError):
+        call_command("buquet", command)
+
+    assert REFUSAL in capsys.readouterr().err
+    assert list(tmp_path.iterdir()) == []
+    call_command("buquet", command, "--url", f"sqlite:///{tmp_path}/named.db")
+
+
 @pytest.mark.long
 @pytest.mark.parametrize(
     "command",
@@ -96,6 +130,7 @@ def test_checks_pass_and_existing_tasks_can_be_inspected(capsys):
         "django buquet worker --processes 1",
         "django buquet_worker",
         "buquet worker buquet.contrib.django.worker:worker",
+        "buquet sweep buquet.contrib.django.worker:worker",
     ],
 )
 def test_worker_commands_refuse_the_default_file(tmp_path: Path, command: str) -> None:

@@ -6,6 +6,7 @@ from attrs import asdict
 from django.core.management.base import CommandError, CommandParser
 
 from buquet.cli.options import split_names
+from buquet.contrib.django.default_store import require_store_for_command
 from buquet.contrib.django.management.base import (
     QueueCommand,
     submit_outbox_before_prune,
@@ -47,6 +48,7 @@ class Command(QueueCommand):
         age = options["older_than"]
         older_than = parse_duration(age) if isinstance(age, str) else age
         queue = get_queue(options["backend"])
+        require_store_for_command(queue, "prune")
         if not options["dry_run"]:
             submit_outbox_before_prune(queue)
         report = queue.prune(

@@ -6,6 +6,7 @@ from typing import Any
 from django.core.management.base import CommandError, CommandParser
 
 from buquet.client.schedule_sync import sync_schedules
+from buquet.contrib.django.default_store import require_store_for_command
 from buquet.contrib.django.loading import load_site
 from buquet.contrib.django.management.base import QueueCommand
 from buquet.contrib.django.site import get_queue
@@ -45,6 +46,7 @@ class Command(QueueCommand):
                 "and not allowed otherwise."
             )
         queue = get_queue(options["backend"])
+        require_store_for_command(queue, "schedule")
         if action == "trigger":
             load_site()  # for the defaults and middleware of a submit
             self.stdout.write(queue.schedules.trigger(name).id)

@@ -8,6 +8,7 @@ from django.core.management.base import CommandError, CommandParser
 
 from buquet.cli.output import show
 from buquet.client.sandbox import is_test_run
+from buquet.contrib.django.default_store import require_store_for_command
 from buquet.contrib.django.loading import load_site
 from buquet.contrib.django.management.base import QueueCommand, worker_for_sweep_hooks
 from buquet.contrib.django.outbox.relay import backlog_of
@@ -36,6 +37,7 @@ class Command(QueueCommand):
         load_site()  # the sweep calls the site's hooks
         _kept = worker_for_sweep_hooks(options["backend"])
         queue = get_queue(options["backend"])
+        require_store_for_command(queue, "sweep")
         with queue.inspector.collecting_expired_ids() as expired_ids:  # as in `buquet sweep`
             backlog_of(queue).relay(retry_now=True)
         if self._called_from_command_line and not is_test_run():
