@@ -16,6 +16,7 @@ NAMES_BY_BIT = {
 """The bits of `Task.open_options`, each with the options that decide it."""
 
 DEADLINE_BIT = 4
+FORGET_INPUT_BIT = 8
 ORDER_KEY_BIT = 16
 """No worker can fill this in, since a task takes its place in the order when it is submitted."""
 

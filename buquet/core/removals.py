@@ -10,7 +10,7 @@ from typing import Any
 
 from attrs import evolve, field, frozen
 
-from buquet.core.calls import without_queue
+from buquet.core.calls import DJANGO_PREFIX, without_queue
 from buquet.core.records import WorkerRecord
 from buquet.core.times import require_timezone
 from buquet.pickles import public
@@ -37,11 +37,15 @@ class Removal:
     """Since when no live worker has declared the schedule, or None if one still does."""
     stopped_at: datetime | None = field(default=None, validator=require_timezone)
     """When the schedule stopped, or None if it still runs."""
+    is_function_gone: bool = False
+    """Whether that worker lacked the schedule's function too."""
     extra: Mapping[str, Any] = field(factory=dict, repr=False)
 
 
 def needs_review(mark: Removal, now: datetime) -> bool:
     """Return whether the live workers can still change a mark."""
+    if mark.undeclared_since and not mark.stopped_at:  # the next review may come only tomorrow
+        return True
     return now - (mark.stopped_at or mark.confirmed_at) < WATCHED_FOR
 
 
@@ -68,12 +72,20 @@ def reviewed(
     is_confirmed = any(name in worker.removed_schedules for worker in live)
     if any(may_declare(worker, name, task_type) for worker in live):
         return contested(confirmed(mark, now)) if is_confirmed else contested(mark)
-    # If no worker confirms it, the current code may be that of workers that are scaled to zero.
-    if mark.stopped_at or not is_confirmed:
+    if mark.stopped_at:
         return mark
     if mark.undeclared_since is None:
-        return evolve(mark, undeclared_since=now, confirmed_at=now)
+        # If no worker confirms it, the current code may be that of workers that are scaled to zero.
+        return evolve(mark, undeclared_since=now, confirmed_at=now) if is_confirmed else mark
     return evolve(mark, stopped_at=now) if now - mark.undeclared_since >= GRACE else mark
+
+
+def is_function_gone(mark: Removal, task_type: str, live: Collection[WorkerRecord]) -> bool:
+    """Return whether no worker can run the tasks of a removed schedule."""
+    # A worker's record doesn't list the functions of `django.tasks`, which share their types.
+    if not live or task_type.startswith(DJANGO_PREFIX):
+        return mark.is_function_gone
+    return not any(knows_task(worker, task_type) for worker in live)
 
 
 def may_declare(worker: WorkerRecord, name: str, task_type: str) -> bool:

@@ -43,11 +43,12 @@ def _schedule_form(view: View, schedule: Schedule) -> Markup | None:
     do = "disable" if schedule.is_enabled else "enable"
     # Only a stopped schedule has this button, so that one stray click can't delete a schedule.
     delete = button("Delete", name="do", value="delete", aria_label=f"Delete {name}")
+    can_delete = schedule.is_removed or not (schedule.is_enabled or schedule.is_declared)
     return view.form(
         hidden_field("name", name),
         button(do.capitalize(), name="do", value=do, aria_label=f"{do.capitalize()} {name}"),
         button("Run now", name="do", value="trigger", aria_label=f"Run {name} now"),
-        None if schedule.is_active else delete,
+        delete if can_delete else None,
         to="schedules",
     )
 

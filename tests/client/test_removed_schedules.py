@@ -5,7 +5,7 @@ from datetime import timedelta
 
 import pytest
 
-from buquet import Registry, Worker
+from buquet import InvalidOptions, Registry, Worker
 from buquet.cli.commands.doctor import examine_queue
 from buquet.client.imports import is_left_out
 from buquet.client.schedule_sync import sync_schedules
@@ -75,6 +75,20 @@ def test_due_runs_are_cancelled_only_if_their_function_is_gone(world, queue, dep
     deploy(PERIODIC)
 
     live_for(3, world, deploy(source))
+
+    assert len(list(queue.list("pending"))) == left
+
+
+@pytest.mark.parametrize(("source", "left"), [(PLAIN, 3), ("", 0)])
+def test_a_sweep_without_workers_knows_whether_the_function_is_gone(
+    world, queue, deploy, source, left
+):
+    deploy(PERIODIC)
+    deploy(source).heartbeat.beat()
+    queue.schedules.plan()
+
+    world.clock.advance(days=1)
+    world.queue().schedules.plan()
 
     assert len(list(queue.list("pending"))) == left
 
@@ -175,3 +189,65 @@ def test_looking_for_a_module_imports_none_of_its_packages(tmp_path, monkeypatch
     assert is_left_out("unimported.inner.tasks")
     assert not is_left_out("unimported.inner.gone")
     assert not is_left_out("unimported.gone.tasks")
+
+
+def run_burst(world, *, name="report", **options):
+    tasks = Registry(name="shop")
+    tasks.periodic(name=name, **options)(tasks.task("report")(lambda: None))
+    Worker(world.queue(), tasks, check=False).run(burst=True)
+
+
+def test_renamed_daily_schedule_runs_once_although_only_one_burst_has_seen_that(world, queue):
+    run_burst(world, name="old", cron="0 3 * * *")
+    world.clock.advance(minutes=10)
+    run_burst(world, name="new", cron="0 3 * * *")
+
+    world.clock.advance(days=1)
+    queue.schedules.plan()
+
+    assert [run.history[0].by for run in queue.list()] == ["schedule new"]
+
+
+@pytest.mark.parametrize("lead", [0, 300, -86_400])
+def test_schedule_whose_start_comes_from_the_clock_runs_under_bursts(world, queue, lead):
+    for _ in range(26):
+        run_burst(world, every=600, starts_at=queue.now() + timedelta(seconds=lead))
+        world.clock.advance(minutes=1)
+
+    assert len(list(queue.list("completed"))) == (3 if lead > 0 else 2)
+
+
+@pytest.mark.parametrize("hours", [-1, 1, 25, 72])
+def test_a_new_fixed_start_takes_effect(world, queue, hours):
+    first = queue.now()
+    run_burst(world, every=timedelta(days=1), starts_at=first)
+    world.clock.advance(days=2)
+
+    run_burst(world, every=timedelta(days=1), starts_at=first + timedelta(hours=hours))
+
+    assert queue.schedules.get("report").starts_at == first + timedelta(hours=hours)
+
+
+@pytest.mark.parametrize("is_enabled", [True, False])
+def test_deleting_a_declared_schedule_is_refused(queue, deploy, is_enabled):
+    deploy(PERIODIC, burst=True)
+    if not is_enabled:
+        queue.schedules.disable("report")
+
+    with pytest.raises(InvalidOptions, match="disable"):
+        queue.schedules.delete("report", missing_ok=True)
+
+    assert queue.schedules.get("report").is_enabled == is_enabled
+
+
+@pytest.mark.parametrize("other", [{"source": ""}, {"source": PERIODIC, "imports": False}])
+def test_schedule_can_be_deleted_once_no_worker_declares_it(world, queue, deploy, other):
+    deploy(PERIODIC).heartbeat.beat()
+    deploy(**other)
+    with pytest.raises(InvalidOptions):
+        queue.schedules.delete("report")
+    world.clock.advance(hours=1)
+
+    queue.schedules.delete("report")
+
+    assert "report" not in queue.schedules

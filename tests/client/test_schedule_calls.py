@@ -120,3 +120,59 @@ def test_delete_accepts_a_missing_schedule_only_with_missing_ok(queue: Queue) ->
 
     with pytest.raises(ScheduleNotFound):
         queue.schedules.delete("report")
+
+
+SAVES = {
+    "prepared": lambda queue, sync, **it: queue.schedules.save("s", sync.prepare(7), **it),
+    "by name": lambda queue, _, **it: queue.schedules.save("s", "sync", {"account": 7}, **it),
+}
+
+
+def deploy(world, **options):
+    """Return a new process's queue, function and worker."""
+    queue, tasks = world.queue(), Registry()
+    sync = declare_sync(tasks, **options)
+    return queue, sync, Worker(queue, tasks, check=False)
+
+
+@pytest.mark.parametrize("save", SAVES.values(), ids=SAVES)
+def test_run_that_was_planned_before_a_deploy_gets_the_new_retries(world, save):
+    old_queue, sync, _worker = deploy(world, max_retries=3)
+    save(old_queue, sync, every=60)
+    queue, _, worker = deploy(world, max_retries=0)
+
+    world.clock.advance(seconds=60)
+    worker.drain()
+
+    assert [run.max_retries for run in queue.list("completed")] == [0]
+
+
+@pytest.mark.parametrize("save", SAVES.values(), ids=SAVES)
+def test_saved_schedule_follows_its_function_except_in_what_was_passed(world, save):
+    old_queue, sync, _worker = deploy(world, max_retries=9, ttl=5, priority=1, max_reschedules=1)
+    before = save(old_queue, sync, every=3600, max_reschedules=2)
+    queue, _, _worker = deploy(world, priority=7, max_reschedules=3)
+
+    triggered = queue.schedules.trigger("s")
+    queue.schedules.plan()
+    world.clock.advance(minutes=59)
+    world.queue().schedules.plan()  # as a sweep without the code
+
+    [planned] = [run for run in queue.list() if run.scheduled_for]
+    for run in triggered, planned:
+        assert (run.max_retries, run.expires_at, run.priority) == (3, None, 7)
+        assert run.max_reschedules == 2
+    assert queue.schedules.get("s").changed_at == before.changed_at
+
+
+def test_options_of_a_prepared_call_outlast_a_deploy(world):
+    old_queue, sync, _worker = deploy(world, max_retries=3)
+    old_queue.schedules.save("s", sync.using(max_retries=3, ttl=500).prepare(7), every=60)
+    queue, _, worker = deploy(world, max_retries=0, ttl=1)
+
+    queue.schedules.plan()
+    world.clock.advance(seconds=70)
+    worker.drain()
+
+    assert [run.max_retries for run in queue.list("completed")] == [3]
+    assert queue.schedules.get("s").ttl_seconds == 500

@@ -99,6 +99,13 @@ def _removal_under_cron(chance):
     return Plan(0, actors, removed_at=deploy)
 
 
+def _one_burst_after_removal(chance):
+    """After the deploy, cron starts a single burst, and then only sweeps."""
+    deploy = chance.choice([120, 240])
+    actors = (*_bursts("declares", 0, deploy), *_bursts("removed", deploy, deploy + 1), _sweeper())
+    return Plan(0, actors, removed_at=deploy)
+
+
 def _rollback(chance):
     back = chance.uniform(500, 700)
     actors = (_worker("declares", 0.0, 50.0), _worker("removed", 60.0), _worker("declares", back))
@@ -131,8 +138,8 @@ def _restart(chance):
 
 
 def _two_cron_jobs(chance):
-    """A deploy has reached only one of two machines."""
-    return Plan(0, (*_bursts("declares", 0, 480), *_bursts("removed", chance.randint(10, 50), 480)))
+    """A deploy has reached only one of two machines. If the other stopped, it'd be a removal."""
+    return Plan(0, (*_bursts("declares", 0, 540), *_bursts("removed", chance.randint(10, 50), 480)))
 
 
 def _cron_beside_an_old_worker(chance):
@@ -177,6 +184,7 @@ SCENES = (
     _rolling_removal,
     _downtime,
     _only_sweeps,
+    _one_burst_after_removal,
 )
 
 

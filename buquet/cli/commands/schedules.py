@@ -231,7 +231,9 @@ def _sync_and_report(
 def _as_json(schedule: Schedule, now: datetime) -> dict[str, Any]:
     following = schedule.next_run(now)
     internal = "withdrawn", "input_defaults", "open_options", "removal", "unserved_since", "beat"
-    stored = fields_as_json(schedule, *internal, "triggered_id")
+    stored = fields_as_json(
+        schedule, *internal, "triggered_id", "function_options", "tenant_schema"
+    )
     if schedule.beat:
         stored |= dict.fromkeys(("every_seconds", "timezone", "starts_at", "ends_at"))
         stored |= {"task_type": schedule.task_name, "rhythm": schedule.rhythm}

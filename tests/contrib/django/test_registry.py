@@ -301,6 +301,9 @@ def test_schedules_are_saved_listed_and_changed(
     assert run("buquet_schedule", "disable", "nightly") == ["nightly\tshop.report\tdisabled\tUTC"]
     (task_id,) = run("buquet_schedule", "trigger", "nightly")
     assert queue.get(task_id).task_type == "shop.report"
+    with pytest.raises(CommandError, match="use disable"):
+        run("buquet_schedule", "delete", "nightly")
+    queue.schedules.save("nightly", "shop.report", every=3600)
     assert run("buquet_schedule", "delete", "nightly") == []
 
 

@@ -150,3 +150,20 @@ def test_a_key_without_a_schema_holds_only_for_the_tenant_that_its_task_names(ru
         assert enqueue(1).id != within("default", enqueue, 1).id  # which names only the backend
         assert not within("user", sync.using(unique=True).submit, 17).is_duplicate
     """)
+
+
+def test_a_tenant_cannot_replace_or_delete_the_schedule_of_another(run_on_site):
+    run_on_site("""
+        def save(user):
+            queue.schedules.save("sync", sync.prepare(user), every=3600)
+
+        within("acme", save, 1)
+        within("acme", save, 2)
+        for act in lambda: save(3), lambda: queue.schedules.delete("sync"):
+            for way in act, transaction.atomic(act):
+                with pytest.raises(InvalidOptions, match="acme"):
+                    within("beta", way)
+
+        assert queue.schedules.get("sync").input == {"user": 2}
+        queue.schedules.delete("sync")
+    """)

@@ -52,6 +52,13 @@ def _(reviewed, removal, name, task_type, workers, now):
     return reviewed(removal, name, task_type, [*workers, ghost], now)
 
 
+@wrap("removal", "a schedule stops only while a worker that lacks it is live", removals.reviewed)
+def _(reviewed, removal, name, task_type, workers, now):
+    new = reviewed(removal, name, task_type, workers, now)
+    is_confirmed = any(name in worker.removed_schedules for worker in workers)
+    return new if is_confirmed else evolve(new, stopped_at=removal.stopped_at)
+
+
 @wrap("removal", "a burst leaves the mark as it is", schedule_sync._declared_again)
 def _(declared_again, owner_name, schedule, *, stays_live):
     return declared_again(owner_name, schedule, stays_live=True)

@@ -136,7 +136,9 @@ def test_an_app_with_its_own_search_path_has_its_own_queue(postgres, url):
 
 
 @pytest.mark.parametrize("has_own_schema", [False, True])
-@pytest.mark.parametrize("lockdown", ["REVOKE ALL ON SCHEMA public FROM PUBLIC", "DROP SCHEMA public"])
+@pytest.mark.parametrize(
+    "lockdown", ["REVOKE ALL ON SCHEMA public FROM PUBLIC", "DROP SCHEMA public"]
+)
 def test_a_role_that_cannot_use_public_finds_the_queue(
     postgres, url, modest_url, lockdown, has_own_schema
 ):
