@@ -235,3 +235,32 @@ def test_a_record_that_cannot_be_read_does_not_flood_the_log(fleet, caplog, trou
     fleet.run(30)
 
     assert len([each for each in caplog.records if each.levelno >= logging.WARNING]) == 1
+
+
+def leave_change_note(fleet, task_id):
+    """Write a note for a task's batch, as an operator does who is then killed."""
+    fleet.queue.ledger.control.note_change(fleet.queue.get(task_id).batch_id, try_seconds=0)
+
+
+@pytest.mark.parametrize("burst", [False, True], ids=["worker", "burst"])
+def test_a_dead_operators_note_delays_only_its_batch_and_only_for_seconds(fleet, within, burst):
+    noted = fleet.submit_batch([0.1] * 3)
+    other = fleet.submit(0.1)
+    leave_change_note(fleet, noted[0])
+    reads = count_requests(fleet, f"tasks/{noted[0]}")
+    fleet.start(burst=burst)
+
+    fleet.run(5.5)
+    assert (list(fleet.waits), reads) == ([other], [])
+
+    fleet.run(2)
+    assert fleet.ended == 4
+
+
+def test_a_change_note_makes_no_task_miss_its_deadline(fleet, within):
+    leave_change_note(fleet, fleet.submit_batch([0.1] * 3, ttl_seconds=5)[0])
+    fleet.start()
+
+    fleet.run(2)
+
+    assert fleet.ended == 3
