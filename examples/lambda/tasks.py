@@ -3,7 +3,7 @@
 from buquet import Registry, connect
 
 queue = connect(doorbell=False)  # the store in BUQUET_URL; S3's notifications replace the doorbell
-tasks = Registry(timeout_seconds=45)  # below the grace, or a task that hangs would never fail
+tasks = Registry(timeout_seconds=45)  # below the grace period
 tasks.bind(queue)
 
 

@@ -34,6 +34,7 @@ from buquet import (
     Sweeper,
     TaskStatus,
     Worker,
+    WorkerStopping,
     connect,
 )
 from buquet.contrib.django import get_queue, tasks
@@ -289,6 +290,9 @@ class Scene:
     def give_in(self):
         raise CancelledError(self.task.id)
 
+    def give_way(self):
+        raise WorkerStopping
+
     def postpone(self):
         raise RescheduleError(timedelta(minutes=5))
 
@@ -369,6 +373,7 @@ TABLE = [
             "last timeout submit run:spin": "retry",
             "last timeout submit run:hang": "retry",
             "last submit_killed run": "retry",
+            "last submit interrupt:ctrl_c": "cut_off",
         },
     ),
     End(
@@ -440,6 +445,7 @@ TABLE = [
             "ttl backoff submit drain:unclear,throw": "retry",
             "ttl backoff timeout submit run:spin": "retry",
             "ttl backoff submit_killed run": "retry",
+            "ttl submit interrupt:later,ctrl_c": "cut_off",
         },
     ),
     End(
@@ -482,7 +488,7 @@ TABLE = [
         ["INFO"],
         False,
         {
-            "ttl submit interrupt:later,ctrl_c": "release",
+            "ttl submit drain:later,give_way": "release",
             "ttl submit no_thread drain:later": "release_unstarted release",
             "short_ttl submit run:outdated": "defer",
         },
@@ -524,6 +530,7 @@ TABLE = [
         True,
         {
             "submit drain:cancel,throw": "retry",
+            "submit interrupt:cancel,ctrl_c": "cut_off",
         },
     ),
     End(
@@ -545,7 +552,7 @@ TABLE = [
         ["INFO"],
         False,
         {
-            "submit interrupt:cancel,ctrl_c": "release",
+            "submit drain:cancel,give_way": "release",
             "submit run:cancel,outdated": "defer",
         },
     ),
@@ -704,7 +711,7 @@ def test_the_table_has_a_script_for_each_way_to_end():
 
     assert ways.keys() == tried.keys()
     assert not ways - tried
-    assert ways.total() == 40, "Add a script for the new way to end, and count it here."
+    assert ways.total() == 43, "Add a script for the new way to end, and count it here."
 
 
 def test_the_table_and_the_rules_of_the_manual_cover_each_end():

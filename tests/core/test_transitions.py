@@ -63,6 +63,7 @@ TRANSITIONS: dict[str, tuple[Transition, set[TaskStatus], type[InvalidTransition
         InvalidTransition,
     ),
     "recover": (transitions.recover, {R}, InvalidTransition),
+    "cut off": (partial(transitions.cut_off, error="e"), {R}, InvalidTransition),
     "accept cancel": (transitions.accept_cancel, {R}, InvalidTransition),
     "replace": (
         partial(transitions.replace, input=1, available_at=START),
@@ -310,6 +311,15 @@ def test_a_task_that_is_released_after_its_deadline_expires(release) -> None:
     assert release(make_running(ttl=10), facts(9.999999)).status is P
 
 
+@pytest.mark.parametrize("max_retries", [0, 3])
+def test_a_task_that_is_cut_off_after_its_deadline_expires(max_retries: int) -> None:
+    running = make_running(ttl=10, max_retries=max_retries)
+
+    expired = transitions.cut_off(running, facts(10), error="e")
+
+    assert (expired.status, expired.expiry_reason, expired.last_error) == (E, "worker stopped", "e")
+
+
 def test_a_lost_worker_uses_up_the_attempt() -> None:
     task = make_running()
 
@@ -414,7 +424,7 @@ def test_handler_that_ignores_cancellation_keeps_outcome_and_flag() -> None:
     assert all(task.cancel_requested for task in ends)
 
 
-@pytest.mark.parametrize("name", ["retry", "reschedule", "release", "recover"])
+@pytest.mark.parametrize("name", ["retry", "reschedule", "release", "recover", "cut off"])
 def test_a_task_that_was_to_be_cancelled_does_not_run_again(name: str) -> None:
     asked = transitions.cancel(make_running(), facts(1, by="ann"))
 

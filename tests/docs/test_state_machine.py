@@ -45,6 +45,7 @@ TRANSITIONS: dict[str, Callable[[Task, Facts], Task]] = {
         dependency=transitions.expire(make_task(), now) if task.expires_at else None,
     ),
     "recover": transitions.recover,
+    "cut off": lambda task, now: transitions.cut_off(task, now, error="e"),
     "accept cancel": transitions.accept_cancel,
     "replace": lambda task, now: transitions.replace(task, now, input=1, available_at=now.now),
     "expire": transitions.expire,

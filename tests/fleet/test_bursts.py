@@ -85,7 +85,9 @@ def seconds_until(fleet, report):
 
 
 @pytest.mark.parametrize("burst", [True, False])
-def test_a_run_ends_within_its_time_and_grace_and_costs_no_attempt(fleet, cron, burst):
+def test_a_run_ends_within_its_time_and_grace_and_costs_only_the_attempt_that_it_cuts_off(
+    fleet, cron, burst
+):
     endless = fleet.submit(HOUR, max_retries=0)
     fleet.submit_batch([0.1] * 30, max_retries=0)
     fleet.submit_batch([0.1] * 100)
@@ -95,9 +97,9 @@ def test_a_run_ends_within_its_time_and_grace_and_costs_no_attempt(fleet, cron, 
 
     assert 15 <= cron.took <= 15 + REQUESTS
     left = list(fleet.queue.list("pending"))
-    assert endless in {task.id for task in left}
+    assert [task.id for task in fleet.queue.list("failed")] == [endless]
     assert {task.attempt for task in left} == {0}
-    assert statuses(fleet).keys() == {"pending", "completed"}
+    assert statuses(fleet).keys() == {"pending", "completed", "failed"}
     claims = [it.at for task in fleet.queue.list() for it in task.history if it.event == "claimed"]
     assert 9 < (max(claims) - begun).total_seconds() <= 10
     assert seconds_until(fleet, report) <= 0

@@ -100,7 +100,7 @@ def test_shutdown_starts_a_full_grace_period(fleet, cause):
     fleet.run(3)
 
     assert has_exited(fleet)
-    assert state(fleet, task) == ("pending", 0)
+    assert state(fleet, task) == ("pending", 1)
 
 
 def test_the_timeout_of_the_last_task_ends_the_wait(fleet):

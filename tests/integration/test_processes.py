@@ -52,7 +52,7 @@ def queue(environment: dict[str, str]) -> Iterator[Queue]:
 # --- stopping
 
 
-def test_a_task_that_outlasts_the_grace_period_is_released_at_once(
+def test_a_task_that_outlasts_the_grace_period_is_retried_at_once(
     environment: dict[str, str], queue: Queue
 ) -> None:
     task = queue.submit("note", WAITING)
@@ -60,13 +60,13 @@ def test_a_task_that_outlasts_the_grace_period_is_released_at_once(
         await_runs(environment, 1)
         worker.send_signal(signal.SIGHUP)  # which asks for the same as SIGTERM
         end(worker, within=5)
-    released = queue.get(task.id)
+    cut_off = queue.get(task.id)
     heir = Worker(queue)
     heir.task("note")(lambda input: input["number"])
     heir.drain()
 
     assert worker.returncode == 0
-    assert released.status is TaskStatus.PENDING
+    assert (cut_off.status, cut_off.attempt) == (TaskStatus.PENDING, 1)
     assert queue.get(task.id).output == 7
 
 

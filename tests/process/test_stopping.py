@@ -129,7 +129,7 @@ def test_process_group_signal_plus_forwarded_stop_keeps_grace_period(
 @pytest.mark.parametrize(
     "mode", [[], pytest.param(["--processes=1"], marks=pytest.mark.long)], ids=str
 )
-def test_a_worker_that_stops_says_what_it_waits_for_and_releases_it_at_a_second_signal(
+def test_a_worker_that_stops_says_what_it_waits_for_and_cuts_it_off_at_a_second_signal(
     environment: dict[str, str], folder: Path, queue: Queue, mode: list[str]
 ) -> None:
     task = queue.submit("wait", 300)
@@ -144,7 +144,7 @@ def test_a_worker_that_stops_says_what_it_waits_for_and_releases_it_at_a_second_
     assert "time is up" not in told.lower()
     assert process.returncode == 0, told
     assert queue.get(task.id).status is TaskStatus.PENDING
-    assert queue.get(task.id).attempt == 0
+    assert queue.get(task.id).attempt == 1
 
 
 LOOP = """

@@ -286,10 +286,10 @@ def test_the_program_has_not_ended_while_a_thread_of_its_own_runs(program):
 
 
 @pytest.mark.long
-def test_ctrl_c_during_the_grace_period_releases_running_tasks(program):
+def test_ctrl_c_during_the_grace_period_cuts_off_running_tasks(program):
     code = "signal.signal(signal.SIGINT, signal.default_int_handler); begin('impatient')"
 
-    assert program(code) == ["pending"]
+    assert program(code) == ["failed"]  # it has no retries
 
 
 FORK = """

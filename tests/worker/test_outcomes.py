@@ -71,7 +71,7 @@ def test_whatever_is_raised_in_a_thread_of_the_pool_is_a_failed_attempt(
     assert world.queue().get(task.id).status is TaskStatus.FAILED
 
 
-def test_ctrl_c_in_a_handler_ends_a_drain_and_uses_up_no_attempt(world: World) -> None:
+def test_ctrl_c_in_a_handler_ends_a_drain_and_uses_up_only_that_attempt(world: World) -> None:
     tasks = world.queue().submit_many([("job", number) for number in range(3)])
     worker = Worker(world.queue(seed=2), check=False)
     worker.task("job")(lambda input: signal.raise_signal(signal.SIGINT))
@@ -80,7 +80,8 @@ def test_ctrl_c_in_a_handler_ends_a_drain_and_uses_up_no_attempt(world: World) -
         worker.drain()
 
     found = [world.queue().get(task.id) for task in tasks]
-    assert {(task.status, task.attempt) for task in found} == {(TaskStatus.PENDING, 0)}
+    assert {task.status for task in found} == {TaskStatus.PENDING}
+    assert [task.attempt for task in found] == [1, 0, 0]
 
 
 class Large:

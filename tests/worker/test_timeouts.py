@@ -333,7 +333,7 @@ def waiting_worker(queue: Queue, gate: threading.Event, **settings: Any) -> Work
     return worker
 
 
-def test_running_tasks_are_released_when_grace_period_ends(queue: Queue) -> None:
+def test_running_tasks_are_retried_when_grace_period_ends(queue: Queue) -> None:
     gate = threading.Event()
     worker = waiting_worker(queue, gate, grace=timedelta(seconds=0.1))
     task = queue.submit("job", "mine")
@@ -342,15 +342,15 @@ def test_running_tasks_are_released_when_grace_period_ends(queue: Queue) -> None
         worker.stop()
         thread.join(20)
         assert not thread.is_alive()
-        released = queue.get(task.id)
+        cut_off = queue.get(task.id)
         other = Worker(queue, check=False)
         other.task("job")(lambda input: "the other's")
         other.drain()
         gate.set()
 
-    assert (released.status, released.attempt) == (TaskStatus.PENDING, 0)
+    assert (cut_off.status, cut_off.attempt) == (TaskStatus.PENDING, 1)
     found = queue.get(task.id)
-    assert (found.output, found.attempt) == ("the other's", 1)
+    assert (found.output, found.attempt) == ("the other's", 2)
     wait_until(lambda: worker.told)  # type: ignore[attr-defined]
     assert worker.told == [True]  # type: ignore[attr-defined]
 

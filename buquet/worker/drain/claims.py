@@ -18,7 +18,7 @@ from buquet.worker.claim.claimed_batch import warn_of_lost_task
 from buquet.worker.claim.claims import MAX_WRITE_FAILURES
 from buquet.worker.claim.write import refused_outcome, warn_of_unwritten_results, with_outcomes
 from buquet.worker.handlers import HandlerRegistry
-from buquet.worker.jobs import Claim, Lease, Outcome, stopped
+from buquet.worker.jobs import Claim, Lease, Outcome, cut_off
 from buquet.worker.messages import MayStartVerdict, SchedulerStatus, WaitReason
 from buquet.worker.timer import Backoff
 
@@ -143,12 +143,11 @@ class DrainClaims:
         if ours is None or ours.worker_id != self._worker_id or not ours.lease_id:
             return
         self._claim = Claim(ours, self._ledger.store.clock.monotonic(), limit=limit)
-        # If Ctrl-C interrupts the handler, this outcome is stored, which releases the task.
-        outcome = stopped(self._claim)
+        outcome = None
         try:
-            outcome = run(self._claim) or outcome
+            outcome = run(self._claim)
         finally:
-            self._store(loaded, outcome)
+            self._store(loaded, outcome or cut_off(self._claim, "Ctrl-C interrupted this task."))
             self._claim = None
             # The outcome may hold a traceback that refers to this frame. That cycle would keep both
             # alive until the next garbage collection.

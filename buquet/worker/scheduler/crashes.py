@@ -29,6 +29,7 @@ from buquet.worker.jobs import (
     is_on_last_attempt,
     is_suspect,
     must_run_alone,
+    was_interrupted_by_shutdown,
 )
 from buquet.worker.scheduler.in_flight import InFlight
 from buquet.worker.scheduler.load import Load
@@ -212,7 +213,7 @@ class CrashWaits:
         if any(claim.task.lost_count == 1 for claim in self._in_flight.claims):
             return ONE_CRASH_RECHECK_SECONDS
         # A shutdown has interrupted it. With `max_time`, it may need all of this run to finish.
-        if suspect.history[-1].event == "released":
+        if was_interrupted_by_shutdown(suspect):
             return 0
         return self.head_start.seconds_to_wait(suspect)
 

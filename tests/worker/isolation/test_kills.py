@@ -161,13 +161,14 @@ def test_a_result_is_read_even_if_its_child_has_died(
     assert queue.get(task.id).result() == "done"
 
 
-def test_a_stop_kills_the_child_and_releases_its_task(queue: Queue, worker: Worker) -> None:
+def test_a_stop_kills_the_child_and_uses_up_its_attempt(queue: Queue, worker: Worker) -> None:
     task = app.misbehave.submit("hold the GIL")
     with at_work(worker):
         wait_until(lambda: app.notes("pids"))
     assert not psutil.pid_exists(app.notes("pids")[0])
     task = queue.get(task.id)
-    assert (task.status, task.attempt, task.last_error) == ("pending", 0, None)
+    assert (task.status, task.attempt) == ("failed", 1)
+    assert "grace period was too short" in task.last_error
 
 
 @pytest.mark.parametrize(
@@ -179,7 +180,7 @@ def test_a_handler_cleans_up_after_the_grace_period(queue, worker, monkeypatch, 
     with at_work(worker):
         wait_until(lambda: app.notes("pids"))
     task = queue.get(task.id)
-    assert (task.status, task.attempt, task.last_progress.text) == ("pending", 0, "cleaned up")
+    assert (task.status, task.attempt, task.last_progress.text) == ("pending", 1, "cleaned up")
     assert not app.running(app.notes("pids"))
 
 
