@@ -94,6 +94,7 @@ def _parser() -> argparse.ArgumentParser:
         ("options", "plans whose producers leave options to the functions"),
         ("deploys", "plans in which deploys add and remove a schedule"),
         ("outbox", "plans whose calls wait in an outbox, and are also carried out by relays"),
+        ("busy", "plans in which an operator changes a batch that keeps retrying"),
     ):
         parser.add_argument(
             f"--{family}", action="store_const", dest="family", const=family, help=text

@@ -1,6 +1,6 @@
 """Those who take part in a run: the real queue, worker and sweeper, each in a simulated process.
 
-Codes such as G4 refer to the numbered guarantees in docs/guarantees.md.
+Codes such as G4 refer to the performers guarantees in docs/guarantees.md.
 """
 
 import random
@@ -17,6 +17,7 @@ from buquet import (
     PermanentError,
     Queue,
     RescheduleError,
+    RetryableError,
     RetryPolicy,
     ScheduleNotFound,
     StoreUnavailable,
@@ -29,6 +30,7 @@ from buquet import (
     UniqueConflict,
     UnknownDependency,
     Worker,
+    WorkerStopping,
 )
 from buquet.client.submit import insert
 from buquet.core.index import INDEXED_STATUSES
@@ -36,7 +38,16 @@ from buquet.core.records import ALL_TASK_TYPES
 from buquet.errors import HandlerOutdated, InvalidOptions, InvalidTransition, StoreError
 from buquet.store import Stored
 from buquet.testing import Crash
-from tests.simulation import declaring, deploys, forgetting, operators, resuming, sharing
+from tests.simulation import (
+    busy,
+    declaring,
+    deploys,
+    forgetting,
+    operators,
+    resuming,
+    sharing,
+    stop_rules,
+)
 from tests.simulation.dependency_rules import DependencyRules
 from tests.simulation.engine import START, Process, sleep_until
 from tests.simulation.forwarding import Outbox
@@ -77,6 +88,8 @@ class Part:
     is_at_work: bool = False
     """Whether it is a worker whose run has begun, and has not ended."""
     _started_claims: set[tuple[str, str]] = field(factory=set)
+    _yielded_claims: set[tuple[str, str]] = field(factory=set)
+    """The claims whose handlers were ended by `raise_if_stopping`."""
 
     def __attrs_post_init__(self) -> None:
         chance = random.Random(f"{self.store.seed}/{self.plan.name}")
@@ -122,8 +135,13 @@ class Part:
     # --- producers and operators
 
     def _act(self) -> None:
-        submits = {"submit": self._submit, "submit_many": self._submit_many, "commit": self._commit}
-        submits |= dict.fromkeys(sharing.ACTS, partial(sharing.transact, self))
+        performers = {
+            "submit": self._submit,
+            "submit_many": self._submit_many,
+            "commit": self._commit,
+        }
+        performers |= dict.fromkeys(sharing.ACTS, partial(sharing.transact, self))
+        performers |= dict.fromkeys(busy.ACTS, lambda act, _: busy.perform(self, act))
         chores = {
             "forward": self.forward,
             "prune": self._prune,
@@ -134,8 +152,8 @@ class Part:
             sleep_until(act.at)
             if act.order and act.what != "commit":
                 self._submit_ordered(act, number)
-            elif act.what in submits:
-                submits[act.what](act, number)
+            elif act.what in performers:
+                performers[act.what](act, number)
             elif act.what.startswith("commit "):
                 self.outbox.commit_change(self.queue, act)
             elif act.what in ("save", "enable", "disable", "plan"):
@@ -404,9 +422,10 @@ class Part:
         sweeper.run(stop, interval=interval)
 
     def _work(self) -> None:
-        worker, stop_rules = self.worker(), StopRules(self.plan, self.process)
+        worker, rules = self.worker(), StopRules(self.plan, self.process)
         if self.plan.stops is not None:
-            stop_rules.watch(self.queue, worker)
+            rules.watch(self.queue, worker)
+            self.queue.ledger.observers.append(self._check_attempts)
             engine = self.process.engine
             engine.start(self.process, "stop", lambda: self._stop(worker))
         if self.plan.reads_pauses is not None:
@@ -416,7 +435,7 @@ class Part:
             worker.run()
             self.is_at_work = False
             self._see_what_it_left()
-            stop_rules.check(has_had_trouble=self.store.has_had_trouble)
+            rules.check(has_had_trouble=self.store.has_had_trouble)
         except BuquetError as error:
             if self.store.lists:
                 report(f"G2: {self.plan.name} was at work, and ended with {error!r}")
@@ -481,16 +500,28 @@ class Part:
         self._started_claims.add((task.id, task.lease_id))
         script = input["script"]
         ending, seconds = script[min(task.version // 3, len(script) - 1)]
-        if task.version >= 3 * len(script):
+        if ending == busy.FLAPS:
+            ending = ending if self.process.engine.time < busy.FLAPS_UNTIL else "ok"
+        elif task.version >= 3 * len(script):
             ending = "ok"
         with self.limits.running(task), self.progress.running(self.plan):
             if self.plan.resumes:
-                resuming.work_in_steps(self.server, context, seconds)
+                self._work_in_steps(context, seconds)
             elif seconds:
                 sleep_until(self.process.engine.time + seconds)
         self._check_cancel(context)
         self._end(ending, context)
         return {"attempt": task.attempt, "token": input["token"]}
+
+    def _work_in_steps(self, context: Any, seconds: float) -> None:
+        try:
+            resuming.work_in_steps(self.server, context, seconds)
+        except WorkerStopping:
+            self._yielded_claims.add((context.task.id, context.task.lease_id))
+            raise
+
+    def _check_attempts(self, commit) -> None:
+        stop_rules.check_attempts(commit, self._started_claims, self._yielded_claims, self.server)
 
     def _check_cancel(self, context: Any) -> None:
         """See that a handler soon hears of a cancel, or with a heartbeat if its note goes wrong."""
@@ -518,6 +549,7 @@ class Part:
             context.raise_if_cancelled()
         ends: dict[str, Callable[[], Exception]] = {
             "retry": lambda: ValueError("again"),
+            busy.FLAPS: lambda: RetryableError("again", delay=0),
             "fail": lambda: PermanentError("no"),
             "reschedule": lambda: RescheduleError(2),
             "defer": lambda: HandlerOutdated("It is for newer code."),

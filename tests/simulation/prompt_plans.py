@@ -78,8 +78,9 @@ def _second_writes(plan: Plan, chance: Random) -> Plan:
         others = [evolve(each, types=("plain",)) for each in others or [evolve(first, name="peer")]]
         plan = evolve(plan, actors=(evolve(first, types=("mail",)), *others))
     elif chance.random() < 0.4:  # a worker stops, and leaves a retry or gives its task back
-        acts = [_task(0.5, "retry", at + chance.choice([0, first.grace]))]
-        leaver = evolve(first, name="leaver", stops=at - 2)
+        overtime = chance.choice([0, first.grace])
+        acts = [_task(0.5, "retry", at + overtime)]
+        leaver = evolve(first, name="leaver", stops=at - 2, resumes=bool(overtime))
         plan = evolve(plan, actors=(leaver, *(evolve(each, begins=3.0) for each in plan.workers)))
     return _with(plan, _client(chance, "producer", acts))
 

@@ -35,6 +35,7 @@ SEARCHED = {
     "deploys": 2000,
     "shared": 2000,
     "outbox": 2000,
+    "busy": 2000,
 }
 """How many seeds of each family are tried before a fault counts as not found. Any change to the
 engine may repeat the search, so a rarer fault needs a plan aimed at it, or a direct test."""

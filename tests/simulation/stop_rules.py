@@ -1,4 +1,8 @@
-"""The rule `stop`: a worker that stops within its grace period leaves no hook and no thread."""
+"""The rules of shutdown.
+
+`stop`: a worker that stops within its grace period leaves no hook and no thread.
+`attempt`: a shutdown uses an attempt exactly if it cuts off a handler that has started.
+"""
 
 from attrs import define
 
@@ -6,7 +10,7 @@ from buquet import Queue, Task, Worker
 from buquet.core.commit import Commit
 from tests.simulation.engine import Process, current, sleep_until
 from tests.simulation.plan import Actor
-from tests.simulation.witness import report
+from tests.simulation.witness import Witness, report
 
 HOOK_CALLS = {"completed": 1, "failed": 1, "expired": 2}
 """The calls for each end. The rules of progress have a hook for expiries too."""
@@ -62,6 +66,22 @@ class StopRules:
             name = fiber.name.partition("/")[2]
             if name.startswith("buquet-") and "ring" not in name:  # a ring changes no task
                 report(f"stop: {self._plan.name} has stopped, and its thread {name} goes on")
+
+
+def check_attempts(commit: Commit, started: set, yielded: set, server: Witness) -> None:
+    """Judge a worker's commit. The sets have the task id and the lease id of claims."""
+    # A claim's outcome is its task's first change in a commit.
+    for task, revision in {task.id: (task, it) for task, it in commit.revisions[::-1]}.values():
+        old = commit.old and commit.old.task(task.id)
+        if not (old and old.lease_id):
+            continue
+        claim = (task.id, old.lease_id)
+        if revision.event == "released" and claim in started and claim not in yielded:
+            report(f"attempt: {task.id} has started, and may start again without using an attempt")
+        if "grace period" in revision.details.get("error", ""):
+            server.counts[f"{revision.event} at a shutdown"] += 1
+            if claim not in started or claim in yielded:
+                report(f"attempt: {task.id} has lost an attempt, although nothing was cut off")
 
 
 def note_error(line: str, *arguments: object) -> None:

@@ -1,6 +1,7 @@
 """Planted faults test the simulation itself: it must find each of them."""
 
 from tests.simulation.faults import (
+    busy,
     declaring,
     deploys,
     features,
@@ -34,6 +35,7 @@ MODULES = (
     deploys,
     forwarding,
     sharing,
+    busy,
 )
 CATALOGS = [module.catalog for module in MODULES]
 FAULTS = {fault.name: fault for each in CATALOGS for fault in each.faults}

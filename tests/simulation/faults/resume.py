@@ -6,7 +6,9 @@ Codes such as G4 refer to the numbered guarantees in docs/guarantees.md.
 from buquet.core import codec, transitions
 from buquet.core.model import changed
 from buquet.ledger.worker_records import WorkerRecords
+from buquet.worker import jobs
 from buquet.worker.claim import write
+from buquet.worker.execute import runner
 from tests.simulation.faults.planting import Catalog
 
 catalog = Catalog("resume")
@@ -17,6 +19,12 @@ add(
     "an attempt leaves no progress",
     transitions.with_progress,
     lambda _, task, progress: task,
+)
+add(
+    "attempt",
+    "raise_if_stopping uses an attempt",
+    (runner, "stopped"),
+    lambda _, claim: jobs.cut_off(claim),
 )
 
 
