@@ -1,6 +1,6 @@
 """Finds tasks by the ids that callers have, which may be those of calls that aren't stored yet."""
 
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 
 from attrs import frozen
@@ -10,7 +10,7 @@ from buquet.client.submit.build import CancelTerms, Item
 from buquet.core import id_runs, keys
 from buquet.core.commit import task_in
 from buquet.core.model import Task
-from buquet.errors import InvalidOptions, StoreError, TaskNotFound, UnknownDependency
+from buquet.errors import BuquetError, InvalidOptions, StoreError, TaskNotFound, UnknownDependency
 from buquet.ledger import call_ids
 from buquet.ledger.ledger import Ledger
 
@@ -63,6 +63,17 @@ class TaskFinder:
         """Return all tasks in the outbox."""
         unstored = self._intake.unstored_calls()
         return unstored.committed_tasks() if unstored else []
+
+    def with_dry_cancels(
+        self, results: Mapping[str, Task | BuquetError], terms: CancelTerms
+    ) -> dict[str, Task | BuquetError]:
+        """Complete a dry run's results with what a cancel would make of the tasks in the outbox."""
+        completed = dict(results)
+        for task_id, result in results.items():
+            is_missing = isinstance(result, TaskNotFound) and keys.is_task_id(task_id)
+            if is_missing and (task := self._read_unstored(task_id)):
+                completed[task_id] = terms.applied_to(task, self._ledger.facts())
+        return completed
 
     def require_no_waiting_cancel(self, tasks: Sequence[Task], advice: str) -> None:
         """Raise `InvalidOptions` if this thread's transaction will cancel one of some tasks."""

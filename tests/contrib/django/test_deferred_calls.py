@@ -393,6 +393,18 @@ def test_an_immediate_filter_matches_tasks_in_the_outbox(queue, key, method):
     assert sorted(task.status for task in queue.list()) == ["cancelled", "pending"]
 
 
+@any_kind
+@pytest.mark.parametrize("method", ["cancel_many", "cancel_by_type"])
+def test_a_dry_run_reports_tasks_in_the_outbox_and_leaves_them(queue, key, method):
+    left_in_outbox(**key)
+
+    report = getattr(queue, method)(task_type=thumbnail.task_type, dry_run=True)
+
+    assert (len(report.cancelled), list(report.not_found), list(queue.list())) == (1, [], [])
+    forward()
+    assert [task.status for task in queue.list()] == ["pending"]
+
+
 # --- which calls wait
 
 
