@@ -103,7 +103,7 @@ def test_long_suspension_raises_no_alarm_and_undoes_no_deploy(fleet, alarms, sch
     start_worker(fleet, schedule_count)
     fleet.processes[0].pause(7200)
     fleet.run(7190)
-    fleet.queue.schedules.delete("tick-0", missing_ok=True)
+    fleet.queue.store.delete([keys.schedule_key("tick-0")])  # as a deploy's prune does
     Sweeper(fleet.queue).sweep_once()
     assert not fleet.bucket.list(keys.WORKERS)
 
