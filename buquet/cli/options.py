@@ -97,6 +97,12 @@ def flag(name: str, description: str, *aliases: str) -> Any:
     return typer.Option(name, *aliases, help=description)
 
 
+NoHooks = Annotated[
+    bool,
+    flag("--no-hooks", "Don't call the hooks of the tasks that this ends, here or in workers."),
+]
+
+
 def number(low: int, high: int, description: str, *names: str) -> Any:
     """Declare an option that takes an integer from `low` to `high`."""
     return option("N", description, *names, parser=integer_parser(low, high))

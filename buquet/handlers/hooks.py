@@ -25,6 +25,9 @@ class HandlerWithHooks(Protocol):
     def is_at_most_once(self) -> bool:
         """Whether a task that is cut off fails, however many retries it has left."""
 
+    def declared_type(self, stored_type: str) -> str:
+        """Return one of the types that this handler serves, without any queue that calls chose."""
+
 
 @define(eq=False, kw_only=True)
 class TaskHooks:
@@ -108,15 +111,15 @@ class HookDecorators:
         return register(hook, self._task_hooks.retry, "task")
 
     def on_failed[F: Callable[..., Any]](self, hook: F) -> F:
-        """Register a hook that receives each task that this process marks as `failed`."""
+        """Register a hook that receives each task that ends as `failed`."""
         return register(hook, self._task_hooks.failed, "task")
 
     def on_expired[F: Callable[..., Any]](self, hook: F) -> F:
-        """Register a hook that receives each task that this process marks as `expired`."""
+        """Register a hook that receives each task that ends as `expired`."""
         return register(hook, self._task_hooks.expired, "task")
 
     def on_cancelled[F: Callable[..., Any]](self, hook: F) -> F:
-        """Register a hook that receives each task that this process marks as `cancelled`."""
+        """Register a hook that receives each task that ends as `cancelled`."""
         return register(hook, self._task_hooks.cancelled, "task")
 
 

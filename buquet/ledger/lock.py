@@ -29,16 +29,13 @@ class Lock:
         self._etag: str | None = None
         self._until = EPOCH
         self._is_mine = False
-        self._holders_priority = 0
         self.note = ""
         """What the last holder has left for the next one."""
 
-    def try_acquire(self, span: timedelta, *, priority: int = 0) -> bool:
+    def try_acquire(self, span: timedelta) -> bool:
         """Acquire the lock for a span of time, unless another process holds it.
 
         Acquiring it again while more than half of the span is left costs no request.
-
-        A holder with a lower `priority` loses the lock, and finds out at its next `refresh`.
         """
         is_due = self._etag and not self._is_mine and self._until <= self._ledger.now()
         if is_due:
@@ -48,11 +45,11 @@ class Lock:
             now = self._ledger.now()
             # A lease that ends more than `span` from now is ignored: the clock has been set back.
             if now < self._until <= now + span:
-                if not self._is_mine and priority <= self._holders_priority:
+                if not self._is_mine:
                     return False
-                if self._is_mine and now + span / 2 < self._until:
+                if now + span / 2 < self._until:
                     return True
-            if self._write(now + span, span, priority):
+            if self._write(now + span, span):
                 return True
         return False
 
@@ -74,10 +71,8 @@ class Lock:
         if now < self._until:
             self._write(now + after, after, note=note)
 
-    def _write(self, until: datetime, span: timedelta, priority: int = 0, note: str = "") -> bool:
+    def _write(self, until: datetime, span: timedelta, note: str = "") -> bool:
         fields: dict[str, object] = {"by": self._ledger.by, "until": rfc3339(until)}
-        if priority:
-            fields["priority"] = priority
         if note:
             fields["note"] = note
         body = json.dumps(fields).encode()
@@ -98,18 +93,18 @@ class Lock:
             self._until = EPOCH
             return
         now = self._ledger.now()
-        until, self._holders_priority, self.note = _parse(current.body, now)
+        until, self.note = _parse(current.body, now)
         # Respect the holder's lease for at most `span`. Otherwise, a process that does the job once
         # a day, or has a wrong clock, would lock out those that do it every minute.
         self._until = min(until, now + span) if until - now <= self._max_span else now
         self._etag = current.etag
 
 
-def _parse(body: bytes, now: datetime) -> tuple[datetime, int, str]:
-    """Return the end of a stored lock's lease, and its holder's priority and note."""
+def _parse(body: bytes, now: datetime) -> tuple[datetime, str]:
+    """Return the end of a stored lock's lease, and its holder's note."""
     try:
         fields = codec.loads(body)
         until = max(datetime.fromisoformat(fields["until"]), now)
-        return until, int(fields.get("priority", 0)), str(fields.get("note", ""))
+        return until, str(fields.get("note", ""))
     except ValueError, KeyError, TypeError:
-        return now, 0, ""  # nobody holds a lock that can't be read
+        return now, ""  # nobody holds a lock that can't be read

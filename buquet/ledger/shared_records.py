@@ -9,6 +9,7 @@ from buquet.core.slots import LimitRecord
 from buquet.errors import DamagedObject
 from buquet.ledger.compare_and_set import Lost, PacedTries, put_if_unchanged
 from buquet.store import Store
+lazy from buquet.core.owed_hooks import OwedHooks
 lazy from buquet.core.owners import Owners
 
 
@@ -36,7 +37,7 @@ def read_record[T](
 def write_record(
     store: Store,
     key: str,
-    record: Control | Owners | LimitRecord,
+    record: Control | Owners | LimitRecord | OwedHooks,
     etag: str | None,
     tries: PacedTries,
 ) -> bool:

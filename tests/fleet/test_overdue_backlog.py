@@ -8,8 +8,8 @@ import pytest
 
 from buquet import StoreUnavailable, TaskStatus
 from buquet.core import keys
-from buquet.events.reporter import Reporter
 from buquet.ledger.lock import Lock
+from buquet.sweeper.catch_up import BacklogCatchUp
 from buquet.worker.scheduler.finding.overdue import Overdue
 from buquet.worker.scheduler.finding.scans import Scans
 from buquet.worker.scheduler.scheduler import Scheduler
@@ -165,13 +165,14 @@ def test_lone_worker_marks_the_backlog_although_its_hooks_hang():
         assert monday.finish() < 180
 
 
-def test_worker_with_a_hook_takes_the_backlog_from_a_sweep_without_one():
+def test_sweep_owes_the_rest_of_the_backlog_to_a_first_worker_with_a_hook():
     with after_weekend() as monday:
         monday.sweep()
         monday.fleet.run(3)
 
         monday.worker(monday.hook)
         monday.finish()
+        monday.fleet.run(30)
 
         assert len(monday.hook_calls) > 0.85 * SMALL_BACKLOG
 
@@ -247,10 +248,10 @@ def test_sweep_fails_soon_if_postgres_goes_down_during_a_catch_up(fault):
             size=2,
         ),
         caught(
-            "hooks give no priority",
-            Reporter.has_any_expiry_hooks,
-            returns(False),
-            test_worker_with_a_hook_takes_the_backlog_from_a_sweep_without_one,
+            "a catch-up doesn't look for new hooks",
+            BacklogCatchUp._keep_turn,
+            returns(True),
+            test_sweep_owes_the_rest_of_the_backlog_to_a_first_worker_with_a_hook,
         ),
         caught(
             "the first poll covers only the last seconds",

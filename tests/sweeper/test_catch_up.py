@@ -113,7 +113,6 @@ def test_refused_lock_does_not_stop_expiry(queue, monkeypatch, method):
         b"",
         b"[]",
         b'{"until": "2999-01-01T00:00:00Z"}',
-        b'{"until": "2999-01-01T00:00:00Z", "priority": 1e999}',
     ],
 )
 def test_damaged_lock_or_wrong_clock_does_not_stop_expiry(queue, body):

@@ -7,6 +7,7 @@ from attrs import asdict
 from django.core.management.base import CommandError, CommandParser
 
 from buquet.cli.output import show
+from buquet.client.queue import Queue
 from buquet.client.sandbox import is_test_run
 from buquet.contrib.django.default_store import require_store_for_command
 from buquet.contrib.django.loading import load_site
@@ -31,6 +32,11 @@ class Command(QueueCommand):
             action="store_true",
             help="Read every batch in the queue, and repair the index.",
         )
+        parser.add_argument(
+            "--no-hooks",
+            action="store_true",
+            help="Don't call the hooks of the tasks that this ends, here or in workers.",
+        )
 
     def handle(self, **options: Any) -> None:
         """Relay the outbox, sweep the queue, and print the counts."""
@@ -38,6 +44,10 @@ class Command(QueueCommand):
         _kept = worker_for_sweep_hooks(options["backend"])
         queue = get_queue(options["backend"])
         require_store_for_command(queue, "sweep")
+        with queue.hooks.skipping() if options["no_hooks"] else nullcontext():
+            self._sweep(queue, options)
+
+    def _sweep(self, queue: Queue, options: dict[str, Any]) -> None:
         with queue.inspector.collecting_expired_ids() as expired_ids:  # as in `buquet sweep`
             backlog_of(queue).relay(retry_now=True)
         if self._called_from_command_line and not is_test_run():
