@@ -9,7 +9,6 @@ from buquet.core.slots import LimitRecord
 from buquet.errors import DamagedObject
 from buquet.ledger.compare_and_set import Lost, PacedTries, put_if_unchanged
 from buquet.store import Store
-lazy from buquet.core.owed_hooks import OwedHooks
 lazy from buquet.core.owners import Owners
 
 
@@ -37,7 +36,7 @@ def read_record[T](
 def write_record(
     store: Store,
     key: str,
-    record: Control | Owners | LimitRecord | OwedHooks,
+    record: Control | Owners | LimitRecord,
     etag: str | None,
     tries: PacedTries,
 ) -> bool:

@@ -19,7 +19,7 @@ from kombu.exceptions import EncodeError
 
 from buquet import Queue, RetryableError
 from buquet.core import payload
-from buquet.core.keys import DOORBELL
+from buquet.core.keys import CONTROL, DOORBELL
 from buquet.store import MemoryStore, walk
 from buquet.testing import FakeClock
 from tests.contrib.celery.apps import (
@@ -554,7 +554,7 @@ def test_pruning_removes_all_that_calls_have_stored(app, clock):
     clock.advance(days=2)
     queue_without_app(app).prune(older_than=timedelta(days=1))
 
-    assert [each.key for each in walk(app.queue.store, "")] == [DOORBELL]
+    assert [each.key for each in walk(app.queue.store, "")] == [CONTROL, DOORBELL]
 
 
 def test_copy_of_the_queue_has_the_results_and_groups(app, make_app):
