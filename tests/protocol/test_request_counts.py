@@ -366,7 +366,8 @@ def test_cancelling_a_task_that_has_not_begun_takes_two_puts(meter: Meter) -> No
     with meter.counting() as counted:
         meter.queue.cancel(task.id)
 
-    assert counted == {"get": 2, "put": 2 + RECORD, "delete": 1}
+    # The third read says whether workers have a hook for it.
+    assert counted == {"get": 3, "put": 2 + RECORD, "delete": 1}
 
 
 def test_reading_a_task_takes_one_get(meter: Meter) -> None:

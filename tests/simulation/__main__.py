@@ -95,6 +95,7 @@ def _parser() -> argparse.ArgumentParser:
         ("deploys", "plans in which deploys add and remove a schedule"),
         ("outbox", "plans whose calls wait in an outbox, and are also carried out by relays"),
         ("busy", "plans in which an operator changes a batch that keeps retrying"),
+        ("hooks", "plans in which only workers have one of the hooks"),
     ):
         parser.add_argument(
             f"--{family}", action="store_const", dest="family", const=family, help=text

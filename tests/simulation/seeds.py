@@ -36,6 +36,7 @@ SEARCHED = {
     "shared": 2000,
     "outbox": 2000,
     "busy": 2000,
+    "hooks": 2000,
 }
 """How many seeds of each family are tried before a fault counts as not found. Any change to the
 engine may repeat the search, so a rarer fault needs a plan aimed at it, or a direct test."""

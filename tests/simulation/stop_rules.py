@@ -4,7 +4,7 @@
 `attempt`: a shutdown uses an attempt exactly if it cuts off a handler that has started.
 """
 
-from attrs import define
+from attrs import define, field
 
 from buquet import Queue, Task, Worker
 from buquet.core.commit import Commit
@@ -25,6 +25,7 @@ class StopRules:
     _owed: int = 0
     _owed_slow_calls: int = 0
     """How many of the owed calls are calls of `_hook`, which takes time."""
+    _own_ends: set[tuple[str, int]] = field(factory=set)
 
     def watch(self, queue: Queue, worker: Worker) -> None:
         """Give a worker its hooks."""
@@ -33,10 +34,13 @@ class StopRules:
             register(self._hook)
 
     def _see_commit(self, commit: Commit) -> None:
+        self._own_ends.update((task.id, task.version) for task, _ in commit.revisions)
         self._owed += sum(HOOK_CALLS.get(each.event, 0) for _, each in commit.revisions)
         self._owed_slow_calls += sum(each.event in HOOK_CALLS for _, each in commit.revisions)
 
     def _hook(self, task: Task) -> None:
+        if (task.id, task.version) not in self._own_ends:  # the rule `owed` covers the others
+            return
         self._owed -= HOOK_CALLS[task.status]
         self._owed_slow_calls -= 1
         if self._plan.hook_seconds:

@@ -10,6 +10,7 @@ from tests.simulation.faults import (
     groups,
     journaling,
     ordered,
+    owing,
     progress,
     prompt,
     protocol,
@@ -36,6 +37,7 @@ MODULES = (
     forwarding,
     sharing,
     busy,
+    owing,
 )
 CATALOGS = [module.catalog for module in MODULES]
 FAULTS = {fault.name: fault for each in CATALOGS for fault in each.faults}
