@@ -104,13 +104,6 @@ def mail_failures(error):
     return [line for line in logged("retried", name="send_mail") if error in line["error"]]
 
 
-def note_cancel(task):
-    """A pending task's hook is called by whoever cancels it, so the site needs one too."""
-    line = {"worker": "site", "event": "hook cancelled", "id": task.id, "name": task.name}
-    with Path("log").open("a") as log:
-        log.write(json.dumps(line) + "\n")
-
-
 @contextmanager
 def meanwhile(action):
     with ThreadPoolExecutor(1) as pool:
@@ -154,7 +147,6 @@ class Day:
         # Only a producer that has the functions knows their tenants and retries.
         self.recipes = runpy.run_path("recipes.py", run_name="recipes")
         Worker(queue, self.recipes["tasks"])
-        queue.on_cancelled(note_cancel)
 
     def play(self):
         self.start_worker("first")
@@ -184,6 +176,8 @@ class Day:
         Path("evening").touch()
         self.queue.wait([task.id for task in self.letters], timeout=PATIENCE)
         await_true(lambda: not any(self.queue.list(["pending", "running"])), PATIENCE)
+        for task in self.queue.list("cancelled"):  # the site lacks this hook, so it is owed
+            await_logged("hook cancelled", id=task.id)
         self.stop_worker("last")
 
     def submit_the_work(self):

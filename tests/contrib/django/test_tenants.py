@@ -152,14 +152,15 @@ def test_a_key_without_a_schema_holds_only_for_the_tenant_that_its_task_names(ru
     """)
 
 
-def test_a_tenant_cannot_replace_or_delete_the_schedule_of_another(run_on_site):
+def test_a_tenant_cannot_change_or_trigger_the_schedule_of_another(run_on_site):
     run_on_site("""
         def save(user):
             queue.schedules.save("sync", sync.prepare(user), every=3600)
 
         within("acme", save, 1)
         within("acme", save, 2)
-        for act in lambda: save(3), lambda: queue.schedules.delete("sync"):
+        changes = queue.schedules.delete, queue.schedules.disable, queue.schedules.trigger
+        for act in lambda: save(3), *(lambda each=each: each("sync") for each in changes):
             for way in act, transaction.atomic(act):
                 with pytest.raises(InvalidOptions, match="acme"):
                     within("beta", way)
