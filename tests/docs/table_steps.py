@@ -99,7 +99,7 @@ assert sorted(Path("calls").read_text().splitlines()) == sorted(calls)
 # The ends of which none does.
 unheard = submit("cancelled")
 unheard.append(plan("cancelled", "unheard", starts_at=soon))
-assert python("-m", "buquet", "cancel", "--url", "sqlite:///queue.db", *unheard) == 0
+assert python("-m", "buquet", "cancel", "--no-hooks", "--url", "sqlite:///queue.db", *unheard) == 0
 [killed] = submit("completed", functions=[plain])
 assert python("-c", DYING_WORKER) == -signal.SIGKILL
 assert (queue.get(killed).status, rows()[killed]) == ("completed", "running")
