@@ -145,7 +145,7 @@ def test_cancel_by_type_reads_no_batches_of_other_types(world: World) -> None:
 
     calls = Counter(call.op for call in store.calls)
     assert calls["list"] == 1
-    assert calls["get"] == 2 * 2  # no object yet, but a first entry
+    assert calls["get"] == 2 * 2 + 1  # no object yet, but a first entry; and the workers' hooks
     # The cancelled tasks of each batch are entered in the list of cancelled ones.
     assert calls["put"] == 2 * 2
 
