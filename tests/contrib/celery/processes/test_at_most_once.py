@@ -51,12 +51,10 @@ def test_killed_workers_call_fails_and_can_be_replayed_and_its_backlog_runs(proj
 
 @pytest.mark.parametrize("includes", [[], ["--include=early_losses"]], ids=["usual", "early"])
 def test_cold_shutdown_fails_a_call_and_requeues_one_with_acks_late(project, includes):
-    worker = project.start_celery("worker", "-c3", *includes)
+    worker = project.start_celery("worker", "-c2", *includes)
     call = project.send(HOLD)
     late = project.send("hold_late.s('finish')")
     project.await_event("started", number=2)
-    # Celery waits for a call, instead of ending it, until its event loop has heard of its start.
-    project.await_result(project.send("add.s(1, 2)"))
 
     worker.popen.send_signal(signal.SIGQUIT)
     worker.wait()
