@@ -20,6 +20,9 @@ STATUS_BY_FINAL_STATE = {
     REVOKED: TaskStatus.CANCELLED,
 }
 
+REVOKE_REASON = "revoked"
+"""The reason with which Celery's `revoke` cancels a task."""
+
 CONTINUED_KEY = "is_continued"
 """Marks the output of a task that has passed its id on: to a replacement, a retry or a join."""
 
@@ -57,6 +60,16 @@ def revocation_of(task: Task) -> str | None:
     if task.outcome is TaskStatus.CANCELLED:
         return "terminated" if has_reported(task, REVOKED) else "revoked"
     return None
+
+
+def is_stopped_by_operator(task: Task) -> bool:
+    """Return whether anything but Celery's `revoke` has asked a running call to stop.
+
+    As on Celery, a call that outlasts a `revoke` still sends its next step.
+    """
+    requests = [each for each in task.history if each.event == "cancel requested"]
+    is_revoke = bool(requests) and requests[-1].details.get("reason") == REVOKE_REASON
+    return task.cancel_requested and not is_revoke
 
 
 def has_reported(task: Task, status: str) -> bool:

@@ -4,11 +4,13 @@ import logging
 from collections import Counter
 from collections.abc import Callable
 from contextvars import ContextVar
+from functools import cached_property
 from typing import Any
 
 from attrs import define, field
 
 from buquet.concurrency.backoff import backoff_seconds
+from buquet.core import celery_canvas
 from buquet.errors import Contention, StoreUnavailable, SubmitUnclear
 from buquet.events.hooks import has_caller
 from buquet.worker import TaskContext
@@ -32,6 +34,17 @@ class Attempt:
     """The seconds until the next attempt, if the task has asked for a retry."""
     sent: Counter[str] = field(factory=Counter)
     """How many calls the attempt has sent with each id."""
+    has_failed: bool = False
+    is_lost: bool = False
+    """Whether the store has shown that the attempt no longer holds its task."""
+    is_stopped: bool = False
+    """Whether an operator's cancel has kept the attempt from sending its next step."""
+
+    @cached_property
+    def later_steps(self) -> tuple[set[str], set[str]]:
+        """The ids of the steps after the call, and the task names of those without an id yet."""
+        steps = celery_canvas.later_steps(self.context.task)
+        return {step.id for step in steps}, {step.name for step in steps if not step.id}
 
 
 running: ContextVar[Attempt | None] = ContextVar("buquet_celery_attempt", default=None)

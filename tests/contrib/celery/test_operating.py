@@ -447,7 +447,8 @@ def test_failed_chord_is_a_failed_task_that_can_be_replayed(app_in_file, cli):
     page = page_of(app, result.id)
     assert isinstance(result.result, ChordError)
     assert "Status failed" in page.text
-    assert "ChordError: IndexError('pop from empty list')" in page.text
+    failed_id = result.parent.results[1].id
+    assert f"Dependency {failed_id} raised IndexError('pop from empty list')" in page.text
     assert "failed add(0) after failed take()" in page.text
     assert "parts: 1 of 2 completed, 1 failed" in cli("status", result.id).stdout
     assert "badge completed" not in open_page(app.queue, f"/tasks?type={CHORD_JOIN}").html
