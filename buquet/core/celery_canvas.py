@@ -9,13 +9,17 @@ from typing import Any, NamedTuple
 
 from attrs import field, frozen
 
-from buquet.core.calls import CELERY_PREFIX
+from buquet.core.calls import CELERY_PREFIX, SHOWN_KEY
 from buquet.core.model import Task
 lazy from buquet.core import celery_calls
 lazy from buquet.core.celery_calls import Arguments, as_dict, as_list, call_of, id_of, is_join
 
 _REPR_OPTIONS = ("argsrepr", "kwargsrepr")
 _MAX_NESTING = 50
+
+_KEPT_CALL_FIELDS = ("queue", "names", SHOWN_KEY)
+_KEPT_OPTIONS = ("id", "task_id", "group", "group_id", "group_index", *_REPR_OPTIONS)
+_SIGNATURE_OPTIONS = ("chain", "chord", "callbacks", "errbacks", "link", "link_error")
 
 _Path = tuple[tuple[int, bool], ...]
 """A step's position at each level of a canvas, and whether that level runs in order."""
@@ -236,6 +240,40 @@ def _ids_upwards(result: Any) -> Iterator[str]:
                 result = parent
             case _:
                 return
+
+
+def without_arguments(task: Task) -> dict[str, Any]:
+    """Return what is shown of a call with a secret, and the ids and names of its later steps."""
+    kept = {name: task.input[name] for name in _KEPT_CALL_FIELDS if name in task.input}
+    call: dict[str, Any] = {"args": [], "kwargs": {}, "request": {}, **kept}
+    if "input" in task.apart:  # even its ids may be too large to stay in the task's batch
+        return call
+    if is_join(task):
+        group_id, body = _join_arguments(task)
+        parts = as_dict(call_of(task).get("kwargs")).get("result")
+        call |= {"args": [group_id, _bare_signature(body)], "kwargs": {"result": parts}}
+    return call | {"request": _bare_options(_request_of(task))}
+
+
+def _bare_options(options: Mapping[str, Any], depth: int = 0) -> dict[str, Any]:
+    plain = {name: options[name] for name in _KEPT_OPTIONS if name in options}
+    nested = [name for name in _SIGNATURE_OPTIONS if options.get(name)]
+    return plain | {name: _bare_signature(options[name], depth) for name in nested}
+
+
+def _bare_signature(given: Any, depth: int = 0) -> Any:
+    """Return a signature, or a list of them, without any arguments."""
+    if depth > _MAX_NESTING:
+        return []
+    if not isinstance(given, dict):
+        return [_bare_signature(each, depth + 1) for each in as_list(given)]
+    bare = {name: given.get(name) for name in ("task", "subtask_type")}
+    bare["options"] = _bare_options(as_dict(given.get("options")), depth + 1)
+    if given.get("subtask_type") not in ("chain", "group", "chord"):
+        return bare | {"args": "…"}
+    members = as_dict(given.get("kwargs"))
+    names = [name for name in ("tasks", "header", "body") if name in members]
+    return bare | {"kwargs": {name: _bare_signature(members[name], depth + 1) for name in names}}
 
 
 def call_text(task: Task) -> str:

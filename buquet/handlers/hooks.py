@@ -22,6 +22,10 @@ class HandlerWithHooks(Protocol):
         """The hooks of the registry that has declared the handler."""
 
     @property
+    def is_logged_by_host(self) -> bool:
+        """Whether another program runs its attempts, and logs how each has ended."""
+
+    @property
     def is_at_most_once(self) -> bool:
         """Whether a task that is cut off fails, however many retries it has left."""
 

@@ -97,7 +97,7 @@ class Call:
 def summary(task: Task) -> str:
     """Return a task's call as `name(arguments)`, without reading a large input."""
     task = without_unread_payloads(task)
-    is_missing = task.is_input_forgotten or (task.input is None and "input" in task.apart)
+    is_missing = task.input is None and (task.is_input_forgotten or "input" in task.apart)
     return f"{task.name}(…)" if is_missing else celery_canvas.call_text(task)
 
 

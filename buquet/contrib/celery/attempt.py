@@ -10,6 +10,7 @@ from typing import Any
 from attrs import define, field
 
 from buquet.concurrency.backoff import backoff_seconds
+from buquet.contrib.celery import soft_limits
 from buquet.core import celery_canvas
 from buquet.errors import Contention, StoreUnavailable, SubmitUnclear
 from buquet.events.hooks import has_caller
@@ -40,6 +41,11 @@ class Attempt:
     is_stopped: bool = False
     """Whether an operator's cancel has kept the attempt from sending its next step."""
 
+    def report_state(self, state: str, data: Any) -> None:
+        """Report a state as progress. As in Celery, it doesn't wait for the app's transaction."""
+        context = self.context
+        context._report_committed(context._checked_progress(0, state, data))  # noqa: SLF001
+
     @cached_property
     def later_steps(self) -> tuple[set[str], set[str]]:
         """The ids of the steps after the call, and the task names of those without an id yet."""
@@ -65,7 +71,8 @@ def waiting_out_outages[R](app: Any, request: Callable[[], R]) -> R:
     failures = 0
     while True:
         try:
-            return request()
+            with soft_limits.passing_through():
+                return request()
         except (StoreUnavailable, SubmitUnclear, Contention) as error:
             attempt = current_attempt(app)
             if attempt is None or has_caller():

@@ -15,6 +15,8 @@ from buquet.contrib.celery.app import Celery
 class Loader(AppLoader):  # type: ignore[misc]  # Celery has no types
     """Runs an unchanged app on buquet. Set `CELERY_LOADER=buquet.contrib.celery:Loader`."""
 
+    has_moved_app = False
+
     def __init__(self, app: Any, **options: Any) -> None:
         super().__init__(app, **options)
         if isinstance(app, Celery):
@@ -23,6 +25,7 @@ class Loader(AppLoader):  # type: ignore[misc]  # Celery has no types
         kind = type(app)
         app.__class__ = Celery if kind is celery.Celery else type(kind.__name__, (kind, Celery), {})
         app._adopt()  # noqa: SLF001
+        self.has_moved_app = True
         _redirect_remote_commands()
 
 

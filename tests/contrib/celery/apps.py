@@ -3,6 +3,7 @@
 from types import SimpleNamespace
 
 from buquet import Queue, Sweeper
+from buquet.contrib.celery import retention
 
 
 def declare(app, name, **options):
@@ -60,3 +61,13 @@ def queue_without_app(app):
 
 def sweep_without_app(app):
     Sweeper(queue_without_app(app)).sweep_once()
+
+
+def prune_after(app, clock, **span):
+    clock.advance(**span)
+    with retention.pruning(app, burst=True):
+        pass
+
+
+def stored(app):
+    return sorted((task.name, str(task.status)) for task in app.queue.list())

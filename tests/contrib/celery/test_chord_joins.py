@@ -4,9 +4,8 @@ import pytest
 from celery import chain, chord, group
 from celery.exceptions import ChordError
 
-from buquet.contrib.celery import retention
 from buquet.core.celery_calls import CHORD_JOIN
-from tests.contrib.celery.apps import declare, declare_tasks, run_all
+from tests.contrib.celery.apps import declare, declare_tasks, prune_after, run_all
 from tests.support.helpers import wait_until
 
 BODIES = {
@@ -130,9 +129,7 @@ def test_failed_chord_can_be_repaired_after_a_weekend(app_with_each_backend, clo
     chord([declare(app, "quiet", ignore_result=True)(lambda: 1).s(), flaky.s()], tasks.total.s())()
     run_all(app)
 
-    clock.advance(days=3)
-    with retention.pruning(app, burst=True):
-        pass
+    prune_after(app, clock, days=3)
     for name in ("flaky", CHORD_JOIN):
         [failed] = app.queue.list("failed", task_type=name)
         app.queue.replay(failed.id)

@@ -579,7 +579,7 @@ def test_ids_lead_to_calls_groups_and_chords_in_chromium(app, window):
         chain.id: ("add('<b>step</b>')", "echo(60)"),
         parts.id: ("completed echo(value='***')", "echo(60)"),
         waiting.id: ("1 of 2 completed", "echo(60)"),
-        failed.id: ("ChordError: ValueError('out of stock')", "fail(7)"),
+        failed.id: (" raised ValueError('out of stock')", "fail(7)"),
     }
 
     with serving(Dashboard(queue_without_app(app), token=TOKEN, is_local=True)) as url:

@@ -6,21 +6,10 @@ from datetime import timedelta
 import pytest
 from celery import chord, group
 
-from buquet.contrib.celery import retention
 from buquet.core.celery_calls import ID_HEADER, NOTE_TYPE
 from buquet.core.celery_canvas import later_steps
-from tests.contrib.celery.apps import declare, declare_tasks, run_all
+from tests.contrib.celery.apps import declare, declare_tasks, prune_after, run_all, stored
 from tests.dashboard.browser import open_page
-
-
-def prune_after(app, clock, **span):
-    clock.advance(**span)
-    with retention.pruning(app, burst=True):
-        pass
-
-
-def stored(app):
-    return sorted((task.name, str(task.status)) for task in app.queue.list())
 
 
 def test_finished_calls_are_pruned_and_failures_stay_for_two_weeks(app_with_each_backend, clock):

@@ -117,3 +117,8 @@ def record_error(request, error, traceback):
 @app.task
 def tick():
     record("tick")
+
+
+@app.task
+def record_worker(request, error, traceback):
+    record("errback", id=request.id, worker=request.hostname)

@@ -86,6 +86,11 @@ def total(numbers):
 
 
 @app.task
+def divide(left, right):
+    return left / right
+
+
+@app.task
 def render():
     return "rendered"
 
