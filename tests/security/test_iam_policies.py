@@ -26,8 +26,9 @@ from buquet import (
     Worker,
 )
 from buquet.client.deferred import patience
+from buquet.contrib.celery.board import Board, Message
 from buquet.contrib.sqlalchemy import Outbox, submit_on_commit
-from buquet.core.keys import ADDRESSES, DOORBELL, READY, EndedKey, new_batch_id
+from buquet.core.keys import ADDRESSES, BOARD, DOORBELL, INBOXES, READY, EndedKey, new_batch_id
 from buquet.store import journal, walk
 from buquet.store.s3 import S3Store
 from tests.docs.reading import ROOT, blocks
@@ -240,6 +241,21 @@ def test_missing_permission_fails_and_error_names_the_operation(
     assert operation.lower() in str(denied.value).lower()
     assert "s3:" in str(denied.value)
     assert not any(secret in str(denied.value) for secret in server.keys[name][1:])
+
+
+@pytest.mark.parametrize("role", ["producer", "reader"])
+def test_only_the_worker_policy_allows_celerys_commands(
+    queue_of: Callable[[str], Queue], role: str
+) -> None:
+    command = Message.of({}, "json", exchange="celery.pidbox", routing_key="", headers={})
+    queue = queue_of(role)
+
+    with pytest.raises(StoreAccessDenied):
+        Board(queue.ledger).update(command)
+    for key in (BOARD, f"{INBOXES}forged"):
+        with pytest.raises(StoreAccessDenied):
+            queue.store.put(key, b"{}")
+    Board(queue_of("worker").ledger).update(command)
 
 
 def test_producer_cannot_read_list_change_or_delete(

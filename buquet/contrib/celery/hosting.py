@@ -51,6 +51,8 @@ def host(app: Any, worker: Worker, run: Callable[[], RunReport]) -> RunReport:
             raise exits.ExitProcess(exits.NOT_NEEDED)
         options = _prefork_options(app, settings)
         worker.settings = _beside_prefork(settings, has_native_tasks=bool(native))
+    if settings.pool_size == 0:  # replies from processes with one name would replace each other
+        options["hostname"] = f"celery{os.getpid()}@%h"
     native_queue_names = tuple({handler.queue_name for handler in native})
     guest = Guest(worker, run, Future(), native_queue_names)
     _keep_logging(app)

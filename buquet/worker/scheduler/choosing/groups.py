@@ -31,7 +31,7 @@ class Groups:
     _roster: Roster
     _rules: Rules
     _estimates: Estimates
-    _threads: int
+    threads: int
     _groups_commits: bool
     """Whether the store can claim many batches with one write. S3 can't, so it has no groups."""
     _bounds: ClaimBounds | None
@@ -40,7 +40,7 @@ class Groups:
     def admits(self, batch: Candidate) -> bool:
         """Return whether a batch can be part of a group."""
         # Prefetched tasks go before a more urgent task, but a lone thread keeps the exact order.
-        is_lone_thread = self._bounds and self._threads == 1 and not self._roster.peers
+        is_lone_thread = self._bounds and self.threads == 1 and not self._roster.peers
         if is_lone_thread and batch.kind not in self._rules.at_most_once_kinds:
             return False
         return self._groups_commits and batch.tasks <= 1 and not self._rules.is_limited(batch.kind)
@@ -64,7 +64,7 @@ class Groups:
     def size_for_free_threads(self, kind: str) -> float:
         """Return how many tasks of a kind the free threads may claim together on PostgreSQL."""
         # Busy threads may stay busy for long, while a peer could run the tasks.
-        free_share = (max(self._in_flight.free_threads, 0) + 1) / self._threads
+        free_share = (max(self._in_flight.free_threads, 0) + 1) / self.threads
         return free_share * self._estimates.prefetch_count(kind)
 
     def keeps_copy(self, batch: Batch, now: datetime) -> bool:

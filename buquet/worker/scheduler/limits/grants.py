@@ -69,7 +69,7 @@ class Grants:
         self.lease_lapse_count = 0
         """How many times the worker's lease has lapsed before it was renewed."""
         self._worker_id = settings.id
-        self._threads = settings.threads
+        self.threads = settings.threads
         self._lease = settings.lease
         self._poll_max = settings.poll_max.total_seconds()
         self._roster = roster
@@ -303,7 +303,7 @@ class Grants:
         # On a slow store, a start must not lapse before the write returns.
         earliest_start = now + max(self._write_seconds - RESERVED_START_VALID_SECONDS / 4, 0)
         startable_tasks = demand.startable_tasks
-        threads = self._threads
+        threads = self.threads
         if grant.concurrency is not None:
             startable_tasks = min(startable_tasks, slots - grant.used_slots)
             threads = min(threads, slots)
@@ -398,7 +398,7 @@ class Grants:
         For a key that has none, the time is when to stop tracking the key.
         """
         # Slots for which this worker has no thread would keep peers idle.
-        has_too_many = sum(each.slots for each in self._grants.values()) > self._threads
+        has_too_many = sum(each.slots for each in self._grants.values()) > self.threads
         kept_for = 0 if has_too_many and self._roster.peers else self._idle_slot_seconds
         times = {}
         for key, grant in self._grants.items():

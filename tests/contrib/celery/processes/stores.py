@@ -85,12 +85,12 @@ def running_redis(folder):
     command = ["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--save", ""]
     with subprocess.Popen(command, cwd=folder, stdout=subprocess.DEVNULL) as server:
         try:
-            await_true(partial(_is_listening, port))
+            await_true(partial(is_listening, port))
             yield f"redis://127.0.0.1:{port}/0"
         finally:
             server.kill()
 
 
-def _is_listening(port):
+def is_listening(port):
     with socket.socket() as probe:
         return probe.connect_ex(("127.0.0.1", port)) == 0
