@@ -208,6 +208,7 @@ Ping(app, datetime.timedelta(seconds={PATIENCE_SECONDS}), limit=1).run()
     [
         ("add.s(1, 2)", "received started succeeded"),
         ("divide.s(1, 0)", "received started failed"),
+        ("sleep.s().set(time_limit=2)", "received started failed"),
         ("retry_twice.s()", "received started retried " * 2 + "received started succeeded"),
     ],
 )

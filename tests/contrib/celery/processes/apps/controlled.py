@@ -72,7 +72,7 @@ def record_requests_of_event_loop(**_):
 def monitor():
     with app.connection() as connection:
         receiver = app.events.Receiver(connection, {"*": lambda event: record("seen", **event)})
-        receiver.capture()
+        receiver.run()  # unlike `capture`, it connects again after an outage
 
 
 if __name__ == "__main__":
