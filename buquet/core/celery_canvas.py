@@ -126,6 +126,14 @@ def awaited_steps(task: Task) -> list[Step]:
     return [step for step in later_steps(task) if step.id and not step.is_callback]
 
 
+def part_ids_of_group(signature: Any) -> list[str]:
+    """Return the ids of the calls in a signature, if that is a group."""
+    if as_dict(signature).get("subtask_type") != "group":
+        return []
+    steps = _Walk({}, {}, is_callback=False, depth=0).steps(signature)
+    return [step.id for step in steps if step.id and not step.is_callback]
+
+
 def steps_after(task: Task, step_ids: Collection[str]) -> list[Step]:
     """Return those of a call's awaited steps that can only run after one of the given steps."""
 

@@ -84,6 +84,22 @@ def test_parts_start_before_their_generator_has_ended(app):
     assert result.get(timeout=0) == [1, 12, 3, 4]
 
 
+def test_group_after_a_failed_step_fails_and_runs_after_a_replay(app):
+    tasks = declare_tasks(app)
+    stock = []
+    take = declare(app, "take")(lambda: stock.pop())
+    result = (take.s() | group(tasks.add.s(1), tasks.add.s(2) | tasks.add.s(10))).delay()
+    run_all(app)
+
+    with pytest.raises(IndexError):
+        result.get(timeout=0)
+
+    stock.append(1)
+    app.queue.replay(next(iter(app.queue.list("failed"))).id)
+    run_all(app)
+    assert [app.AsyncResult(part.id).result for part in result] == [2, 13]
+
+
 def test_chord_error_names_the_failed_part(app_with_each_backend):
     app = app_with_each_backend
     tasks = declare_tasks(app)
