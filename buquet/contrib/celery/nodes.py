@@ -20,6 +20,12 @@ def describe_worker(consumer: Any, *, sends_entries: bool) -> dict[str, Any]:
     return {_RECORD_KEY: description}
 
 
+def node_of(worker: WorkerRecord) -> str | None:
+    """Return Celery's name for a worker, if it runs Celery's worker."""
+    node: str | None = worker.extra.get(_RECORD_KEY, {}).get("node")
+    return node
+
+
 def entries_sent_by_workers(app: Any) -> set[str]:
     """Return the stored names of the entries of `beat_schedule` that live workers send."""
     return {

@@ -87,7 +87,7 @@ def test_parts_start_before_their_generator_has_ended(app):
 def test_group_after_a_failed_step_fails_and_runs_after_a_replay(app):
     tasks = declare_tasks(app)
     stock = []
-    take = declare(app, "take")(lambda: stock.pop())
+    take = declare(app, "take")(lambda *_: stock.pop())
     result = (take.s() | group(tasks.add.s(1), tasks.add.s(2) | tasks.add.s(10))).delay()
     run_all(app)
 
