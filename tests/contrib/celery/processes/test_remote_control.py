@@ -63,6 +63,8 @@ def start_worker(project, *options, **variables):
     worker = project.start_celery(*WORKER, *options, **variables)
     project.await_event("signal", name="worker_ready")
     await_true(lambda: project.evaluate(f"app.control.ping([{NODE!r}])"))
+    if project.is_on_buquet:  # a client finds the worker's name in its heartbeat
+        await_true(lambda: list(project.queue.workers()), PATIENCE_SECONDS)
     return worker
 
 
@@ -208,7 +210,6 @@ Ping(app, datetime.timedelta(seconds={PATIENCE_SECONDS}), limit=1).run()
     [
         ("add.s(1, 2)", "received started succeeded"),
         ("divide.s(1, 0)", "received started failed"),
-        ("sleep.s().set(time_limit=2)", "received started failed"),
         ("retry_twice.s()", "received started retried " * 2 + "received started succeeded"),
     ],
 )
@@ -222,6 +223,14 @@ def test_monitor_sees_the_life_of_a_call(served, signature, events):
     seen = events_of(served, call)
     # With Redis, a retry may be received before the last attempt is reported.
     assert (seen[0], sorted(seen)) == ("task-received", sorted(expected))
+
+
+def test_monitor_sees_a_call_exceed_its_time_limit(served):
+    call = served.send("sleep.s().set(time_limit=2)")
+
+    event = served.await_event("seen", uuid=call, type="task-failed")  # Celery 5.7 sends two
+
+    assert "TimeLimitExceeded" in event["traceback"]
 
 
 def test_monitor_sees_a_call_expire(served):
