@@ -60,7 +60,7 @@ def record_requests_of_event_loop(**_):
     worker_pid = os.getpid()
 
     def note(frame, event, _argument):
-        is_request = frame.f_code.co_name in ("get", "put", "list", "commit", "delete")
+        is_request = frame.f_code.co_name.startswith(("get", "put", "list", "commit", "delete"))
         if event == "call" and is_request and os.getpid() == worker_pid:
             module = frame.f_globals.get("__name__", "")
             if module.startswith("buquet.store."):
