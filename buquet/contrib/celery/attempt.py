@@ -36,6 +36,7 @@ class Attempt:
     sent: Counter[str] = field(factory=Counter)
     """How many calls the attempt has sent with each id."""
     has_failed: bool = False
+    is_replacing: bool = False
     is_lost: bool = False
     """Whether the store has shown that the attempt no longer holds its task."""
     is_stopped: bool = False

@@ -170,6 +170,26 @@ def test_cancelling_a_running_part_fails_its_chord(shop):
     assert isinstance(result.result, ChordError)
 
 
+@pytest.mark.parametrize("replacement", ["call", "chain", "group"])
+@pytest.mark.parametrize("is_in_chord", [False, True])
+def test_cancelled_call_sends_no_replacement(shop, replacement, is_in_chord):
+    ship, mail = shop.tasks.echo.si("ship"), shop.tasks.echo.si("mail")
+
+    def cancel_and_replace(task):
+        shop.cancel_call()
+        task.replace({"call": ship, "chain": ship | mail, "group": group(ship, mail)}[replacement])
+
+    shop.meanwhile = cancel_and_replace
+    first, last = shop.charge.s().set(task_id="charge"), shop.tasks.echo.si("last")
+
+    result = (chord([first], last) if is_in_chord else first | last).delay()
+    run_all(shop.app)
+
+    assert shop.tasks.calls == []
+    assert shop.app.AsyncResult("charge").state == "REVOKED"
+    assert result.state == ("FAILURE" if is_in_chord else "REVOKED")
+
+
 def test_cancelled_call_still_sends_its_own_calls_and_its_errbacks(shop):
     def cancel_and_fail(_task):
         shop.cancel_call()
