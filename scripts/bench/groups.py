@@ -12,6 +12,7 @@ from scripts.bench import (
     isolation,
     mechanisms,
     overdue,
+    path,
     postgres,
     postgres_load,
     process,
@@ -31,6 +32,7 @@ Measure = Callable[[Settings], Iterator[Figure]]
 GROUPS: dict[str, Measure] = {
     "fleet": fleet.measure,
     "sqlite": sqlite.measure,
+    "path": path.measure,
     "site": site.measure,
     "django": django.measure,
     "celery": celery_calls.measure,
