@@ -39,3 +39,16 @@ def fill(path, count=100):
 def python(*arguments, **options):
     command = [sys.executable, *map(str, arguments)]
     return subprocess.run(command, capture_output=True, text=True, check=False, **options)
+
+
+def is_writable(path):
+    with closing(sqlite3.Connection(path, timeout=0)) as other:
+        try:
+            other.execute("BEGIN IMMEDIATE")
+        except sqlite3.OperationalError:
+            return False
+        return True
+
+
+def pragma(store, name):
+    return store._pool.lend(lambda connection: connection.execute(f"PRAGMA {name}").fetchone()[0])

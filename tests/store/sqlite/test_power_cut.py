@@ -115,7 +115,7 @@ def allowed_statuses(task):
 @pytest.mark.parametrize(
     "sqlite_version",
     [VERSION_WITHOUT_WAL_RESET_BUG, VERSION_WITH_WAL_RESET_BUG],
-    ids=["automatic checkpoints", "buquet's checkpoints"],
+    ids=["checkpoints in two steps", "checkpoints under the write lock"],
 )
 def test_no_acknowledged_task_is_lost_in_a_power_cut_after_any_commit(
     sync_library, folder, sqlite_version
