@@ -326,6 +326,23 @@ def test_a_task_that_has_seen_its_cancel_is_cancelled(work, status, has_swallowi
     assert queue.get(dependent.id).status == ("pending" if status == "completed" else "cancelled")
 
 
+def test_output_is_kept_if_one_middleware_swallows_the_late_error_of_another():
+    queue = Queue(MemoryStore())
+    worker = Worker(queue)
+    worker.middleware(lambda _: suppress(ValueError))
+    worker.task("double")(lambda number: 2 * number)
+
+    @worker.middleware
+    def fail_afterwards(context):
+        yield
+        raise ValueError
+
+    task = queue.submit("double", 21)
+    worker.drain()
+
+    assert queue.get(task.id).output == 42
+
+
 def test_a_worker_without_handlers_says_what_to_do() -> None:
     with pytest.raises(ConfigurationError, match=r"@worker\.task"):
         Worker(Queue(MemoryStore())).run(burst=True)
