@@ -1,3 +1,4 @@
+import gc
 import json
 import re
 import signal
@@ -9,7 +10,7 @@ from urllib.request import urlopen
 
 import pytest
 
-from buquet import Queue, TaskStatus, connect
+from buquet import Queue, TaskStatus, Worker, connect
 from buquet.testing import FakeClock
 from tests.support.commands import read_until, start_command
 
@@ -33,6 +34,25 @@ def test_burst_worker_runs_due_tasks_and_exits(
     assert queue.get(late.id).status is TaskStatus.EXPIRED
     assert re.search(r"Serving bad, good, slow from sqlite:\S+ with 2 threads\.", caplog.text)
     assert "1 completed" in caplog.text
+
+
+def test_collections_skip_the_loaded_program_only_while_the_worker_runs(
+    command: Cli, worker_module: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    original_run = Worker.run
+    counts = []
+
+    def run(worker: Worker, *, burst: bool) -> Any:
+        counts.append(gc.get_freeze_count())
+        return original_run(worker, burst=burst)
+
+    monkeypatch.setattr(Worker, "run", run)
+    gc.unfreeze()
+
+    command("worker", worker_module, "--burst")
+
+    assert counts[0] > 10_000
+    assert gc.get_freeze_count() < 10_000  # immortal objects may count
 
 
 def test_worker_reports_task_outcomes_as_json(
