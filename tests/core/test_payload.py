@@ -45,7 +45,7 @@ def nested(depth):
 Key = StrEnum("Key", ["a"])
 
 BORDERLINE = [
-    *(nan, inf, -0.0, 1e22, [1e308, 1e308], [inf, -inf], 2**63, -(2**64), 10**4300),
+    *(nan, inf, -0.0, 1e22, [1e308, 1e308], [inf, -inf], 2**63, 10**400, -(2**64), 10**4300),
     *("\ud800", {"\ud800": 0}, {1: 0}, {None: 0}, [{"a": 0}, {Key.a: 0}], HTTPStatus.OK),
     *({1}, b"", (), ((),), {}, nested(99), nested(100), nested(101), OrderedDict(a=1)),
 ]
@@ -53,7 +53,9 @@ BORDERLINE = [
 
 @pytest.mark.parametrize("number", range(len(BORDERLINE)))
 def test_proof_of_plain_json_agrees_with_the_walk_on_borderline_values(number):
-    for value in (BORDERLINE[number], [True, 1, "a", 1.5, {"a": BORDERLINE[number]}]):
+    part = BORDERLINE[number]
+    table = [{"id": 1, "a": "a"}] * 99 + [{"id": 2, "a": part}]
+    for value in (part, {"a": part}, [True, 1, "a", 1.5, {"a": part}], table, [[]] * 99 + [[part]]):
         assert outcome(value) == outcome_without_proof(value)
 
 
