@@ -20,8 +20,10 @@ from buquet import ConfigurationError, Queue, TaskStatus, Worker, connect
 from buquet.contrib.django import get_queue
 from buquet.contrib.django.backend import BuquetBackend
 from buquet.contrib.django.compat import InvalidTask, TaskResultDoesNotExist
+from buquet.contrib.django.results import result_of
 from buquet.contrib.django.site import get_queues
 from buquet.contrib.django.worker import make_worker
+from buquet.core.payload import Walk
 from buquet.testing import FakeClock
 from tests.contrib.django.project.settings import BACKEND
 from tests.contrib.django.project.shop import tasks as shop
@@ -424,3 +426,27 @@ def test_the_worker_command_writes_to_a_file(tmp_path) -> None:
         call_command("buquet_worker", burst=True, stdout=log)
 
     assert "Serving" in (tmp_path / "log").read_text()
+
+
+def test_large_arguments_are_read_once_and_not_by_djangos_slow_copy(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    checked, normalized = [], []
+    check = Walk.check
+    monkeypatch.setattr(Walk, "check", lambda *given: checked.append(given) or check(*given))
+    monkeypatch.setattr("django.tasks.base.normalize_json", normalized.append)
+
+    result = add.enqueue([(1, 2)], two=[[3]])
+
+    assert (len(checked), normalized) == (1, [[], {}])
+    assert (result.args, result.kwargs) == ([[[1, 2]]], {"two": [[3]]})
+
+
+def test_result_has_its_own_copy_of_the_arguments(queue: Queue) -> None:
+    stored = queue.get(add.enqueue([1], two=[2]).id)
+
+    result = result_of(stored, add)
+    result.args[0].clear()
+    result.kwargs["two"].clear()
+
+    assert (stored.input["args"], stored.input["kwargs"]) == ([[1]], {"two": [2]})

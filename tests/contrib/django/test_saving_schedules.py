@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from django.tasks import task
 from django.test import override_settings
 
 from buquet import Queue
@@ -96,6 +97,17 @@ def test_arguments_of_a_prepared_django_task_are_checked(queue: Queue) -> None:
         queue.schedules.save("sum", add.prepare(1), every=3600)
 
     assert list(queue.schedules) == []
+
+
+@task
+def total(*numbers: int) -> int:
+    return sum(numbers)
+
+
+def test_prepared_django_task_may_take_any_number_of_arguments(queue: Queue) -> None:
+    queue.schedules.save("sum", total.prepare(1, 2), every=3600)
+
+    assert [schedule.input["args"] for schedule in queue.schedules] == [[1, 2]]
 
 
 APP_CONFIG = """
