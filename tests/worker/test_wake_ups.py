@@ -8,9 +8,14 @@ from contextlib import contextmanager
 import pytest
 
 from buquet import Queue, Worker
-from buquet.events.hooks import HookCallers
+from buquet.core.index import entry_of
+from buquet.events.hooks import HookCall, HookCallers
+from buquet.testing import FakeClock
 from buquet.worker.run.run import Run
 from buquet.worker.run.threads import Group
+from buquet.worker.scheduler.finding.pace import FALLBACK_POLL_SECONDS
+from buquet.worker.scheduler.scheduler import ROUND_TOLERANCE_SECONDS
+from buquet.worker.timer import Timer
 from tests.support.helpers import wait_until
 
 
@@ -32,31 +37,67 @@ def waiting_for_a_job(run: Run) -> Iterator[None]:
         thread.join()
 
 
-@pytest.mark.parametrize(
-    ("situation", "is_woken"),
-    [("free", False), ("busy", True), ("burst", True), ("after a read", True)],
-)
-def test_idle_thread_wakes_the_poll_loop_unless_that_has_planned_for_it(
-    sqlite_queue: Queue, situation: str, is_woken: bool
+def test_wake_between_two_waits_shortens_the_next_and_no_later_one(clock: FakeClock) -> None:
+    timer = Timer(clock)
+    waits = []
+    timer._woken.wait = waits.append
+
+    for within in (5, 2, 3):
+        timer.wake(within)
+    timer.wait(10)
+    timer.wait(10)
+
+    assert waits == pytest.approx([2, 10])
+
+
+@pytest.mark.parametrize("situation", ["announced", "unannounced", "burst"])
+def test_idle_thread_needs_a_round_of_the_poll_loop_only_without_notifications(
+    sqlite_queue: Queue, situation: str
 ) -> None:
     run = make_worker(sqlite_queue)._new_run(burst=situation == "burst")
+    clock = sqlite_queue.store.clock
     run.heartbeat.beat()
+    for _ in range(3):  # the scans of a new worker
+        run.poller.step()
     task = sqlite_queue.submit("job", 1)
+    if situation != "unannounced":
+        with run.dispatcher.scheduling() as scheduler:
+            scheduler.entries_announced([entry_of(sqlite_queue.ledger.batch(task.batch_id))])
+    polled_at = clock.monotonic()
     run.poller.poll_once()
-    sqlite_queue.cancel(task.id)
-    read = run.dispatcher.next(block=False)
-    if situation != "after a read":
-        run.pool.do(read)
-    run.dispatcher.writing_threads = 0 if situation == "busy" else 1  # which count as free
-    with run.dispatcher.scheduling() as scheduler:
-        scheduler.plan()
-    run.dispatcher.writing_threads = 0
-    if situation == "after a read":
-        run.pool.do(read)
+    while job := run.dispatcher.next(block=False):
+        run.pool.do(job)
     run.timer.wait(0)
 
     with waiting_for_a_job(run):
-        assert run.timer._woken.is_set() is is_woken
+        next_round_at = min(run.timer._next_ends)
+
+    if situation == "announced":  # it must still look for a task whose notification was lost
+        assert polled_at + FALLBACK_POLL_SECONDS <= next_round_at
+        assert next_round_at <= clock.monotonic() + FALLBACK_POLL_SECONDS + ROUND_TOLERANCE_SECONDS
+    else:
+        assert next_round_at <= clock.monotonic()
+
+
+def test_thread_keeps_the_lone_task_that_it_has_claimed_unless_it_calls_a_hook_first(
+    sqlite_queue: Queue,
+) -> None:
+    worker = Worker(sqlite_queue, check=False, threads=2, sweep_interval=None)
+    worker.task("job")(abs)
+    sqlite_queue.submit("job", 1)
+    run = worker._new_run()
+    run.heartbeat.beat()
+    run.poller.poll_once()
+    read = run.dispatcher.next(block=False)
+    run.dispatcher._waiting_threads = 1
+
+    run.pool.do(read)
+    assert run.dispatcher.next_claim()
+    assert not run.dispatcher._is_waking
+
+    call = HookCall(sqlite_queue.hooks, lambda: None, ())
+    run.pool._call_hooks(iter([call]), Group.POOL, lambda: None)
+    assert run.dispatcher._is_waking
 
 
 @pytest.mark.parametrize("has_hook", [False, True])

@@ -68,3 +68,23 @@ def test_worker_checks_often_after_an_unannounced_task_until_it_hears_of_one(lis
     scheduler.entries_announced(())
 
     assert scheduler.plan().revision_check_interval == FALLBACK_POLL_SECONDS
+
+
+def test_poll_for_an_announced_entry_is_followed_by_one_for_any_that_was_not(listening):
+    scheduler = listening.scheduler
+    listening.submit()
+    scheduler.entries_announced([parse_entry(listening.index[0])])
+    assert not scheduler.plan().reads_revision
+
+    listening.scan(ScanKind.POLL)
+
+    assert [is_poll_due(listening, seconds) for seconds in (0.2, 0.3)] == [False, True]
+    assert scheduler.plan().reads_revision
+
+
+def test_worker_with_a_backlog_relies_on_notifications_too(listening):
+    for _ in range(50):
+        listening.submit()
+    listening.scan(ScanKind.POLL)
+
+    assert listening.scheduler.plan().revision_check_interval == FALLBACK_POLL_SECONDS
