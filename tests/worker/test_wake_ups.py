@@ -10,12 +10,10 @@ import pytest
 from buquet import Queue, Worker
 from buquet.core.index import entry_of
 from buquet.events.hooks import HookCall, HookCallers
-from buquet.testing import FakeClock
 from buquet.worker.run.run import Run
 from buquet.worker.run.threads import Group
 from buquet.worker.scheduler.finding.pace import FALLBACK_POLL_SECONDS
 from buquet.worker.scheduler.scheduler import ROUND_TOLERANCE_SECONDS
-from buquet.worker.timer import Timer
 from tests.support.helpers import wait_until
 
 
@@ -37,19 +35,6 @@ def waiting_for_a_job(run: Run) -> Iterator[None]:
         thread.join()
 
 
-def test_wake_between_two_waits_shortens_the_next_and_no_later_one(clock: FakeClock) -> None:
-    timer = Timer(clock)
-    waits = []
-    timer._woken.wait = waits.append
-
-    for within in (5, 2, 3):
-        timer.wake(within)
-    timer.wait(10)
-    timer.wait(10)
-
-    assert waits == pytest.approx([2, 10])
-
-
 @pytest.mark.parametrize("situation", ["announced", "unannounced", "burst"])
 def test_idle_thread_needs_a_round_of_the_poll_loop_only_without_notifications(
     sqlite_queue: Queue, situation: str
@@ -67,10 +52,11 @@ def test_idle_thread_needs_a_round_of_the_poll_loop_only_without_notifications(
     run.poller.poll_once()
     while job := run.dispatcher.next(block=False):
         run.pool.do(job)
-    run.timer.wait(0)
+    rounds = []
+    run.timer.wake = lambda within=0: rounds.append(clock.monotonic() + within)
 
     with waiting_for_a_job(run):
-        next_round_at = min(run.timer._next_ends)
+        next_round_at = min(rounds)
 
     if situation == "announced":  # it must still look for a task whose notification was lost
         assert polled_at + FALLBACK_POLL_SECONDS <= next_round_at
