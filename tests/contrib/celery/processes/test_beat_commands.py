@@ -74,7 +74,8 @@ def test_all_kinds_of_scheduler_and_the_last_release_send_each_run_once(tmp_path
         await_more_ticks(project)
 
         sent = [task for task in project.queue.list(task_type="plain.tick") if task.attempt]
-        intervals = [task.available_at.timestamp() // INTERVAL_SECONDS for task in sent]
+        # Celery's scheduler wakes 10 ms early, so a call may be stored just before its interval.
+        intervals = [(task.available_at.timestamp() + 0.1) // INTERVAL_SECONDS for task in sent]
         # On a busy machine, a call may be stored only in the interval after its own.
         assert len(sent) <= max(intervals) - min(intervals) + 1
         assert project.queue.schedules.get("often").beat is not None
