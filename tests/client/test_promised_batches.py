@@ -5,7 +5,7 @@ from datetime import timedelta
 import pytest
 
 from buquet import Limit, TaskNotFound, Worker
-from buquet.client.deferred.capture import capture
+from buquet.client.transactions.capture import capture
 from buquet.outbox import rows
 
 

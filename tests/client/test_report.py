@@ -9,7 +9,7 @@ import pytest
 from attrs import evolve
 
 from buquet import Queue, Task, TaskStatus
-from buquet.client.report import MAX_CAUSES, Durations, report_on
+from buquet.client.query.report import MAX_CAUSES, Durations, report_on
 from buquet.testing import FakeClock, FaultyStore
 from tests.support.large_queue import LargeQueue
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from buquet import Queue, TaskExpired, TaskNotFound, TaskStatus, WaitTimeout
-from buquet.client.waiting import pause_after
+from buquet.client.query.waiting import pause_after
 from buquet.core.keys import new_batch_id, task_id
 from buquet.store import MemoryStore
 from buquet.store.abilities import Abilities, HasAbilities

@@ -28,7 +28,7 @@ from buquet.cli.app import app
 from buquet.cli.settings import configurable_options
 from buquet.client.query.selection import Filters
 from buquet.client.sandbox import TEST_STORE_VARIABLE
-from buquet.client.schedules import ScheduleOptions
+from buquet.client.schedules.schedules import ScheduleOptions
 from buquet.contrib.flask.loading import SITE_COMMAND_VARIABLE
 from buquet.handlers.handler import HandlerOptions
 from buquet.handlers.options import Deadline, SubmitOptions

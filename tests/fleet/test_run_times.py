@@ -6,7 +6,7 @@ import pytest
 from prometheus_client import REGISTRY
 
 from buquet import PermanentError
-from buquet.client.report import report_on
+from buquet.client.query.report import report_on
 from buquet.core import timing
 
 

@@ -25,7 +25,7 @@ from buquet import (
     WaitTimeout,
     Worker,
 )
-from buquet.client.deferred import patience
+from buquet.client.transactions import patience
 from buquet.contrib.celery.board import Board, Message
 from buquet.contrib.sqlalchemy import Outbox, submit_on_commit
 from buquet.core.keys import ADDRESSES, BOARD, DOORBELL, INBOXES, READY, EndedKey, new_batch_id

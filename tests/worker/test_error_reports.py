@@ -8,7 +8,7 @@ import pytest
 from attrs import evolve
 
 from buquet import RetryPolicy
-from buquet.client.report import report_on
+from buquet.client.query.report import report_on
 from buquet.core import transitions
 from buquet.core.times import format_duration
 from tests.support.helpers import World

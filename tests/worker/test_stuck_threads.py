@@ -6,7 +6,7 @@ import threading
 import pytest
 
 from buquet import Queue, RetryPolicy, Worker
-from buquet.client.failures import class_and_place
+from buquet.client.query.failures import class_and_place
 from buquet.store import MemoryStore
 from buquet.testing import FakeClock
 from buquet.worker.execute import watchdog

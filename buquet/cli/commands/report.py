@@ -10,14 +10,14 @@ from buquet.cli.commands.tasks import read_tasks
 from buquet.cli.output import show
 from buquet.cli.selection import Selector
 from buquet.cli.session import Session
-from buquet.client.queue import Queue
-from buquet.client.report import (
+from buquet.client.query.report import (
     UNIQUE_KEY_CAVEAT,
     TypeReport,
     report_on,
     status_text,
     total_text,
 )
+from buquet.client.queue import Queue
 from buquet.core.texts import clean
 from buquet.process.exits import DONE
 

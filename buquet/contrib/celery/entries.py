@@ -7,7 +7,7 @@ from typing import Any
 from celery import schedules
 from celery.beat import ScheduleEntry
 
-from buquet.client.schedules import Periodic
+from buquet.client.schedules.schedules import Periodic
 from buquet.clock import EPOCH
 from buquet.contrib.celery import routing
 from buquet.contrib.celery.encoding import valid_name

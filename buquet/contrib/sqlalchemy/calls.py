@@ -10,10 +10,10 @@ from weakref import WeakSet
 from sqlalchemy.orm import Session, scoped_session
 
 from buquet.client import intake
-from buquet.client.deferred.calls import DeferredCall, WaitingCalls
-from buquet.client.deferred.capture import capture, require_prepared
-from buquet.client.deferred.transaction import Transaction
 from buquet.client.queue import Queue
+from buquet.client.transactions.calls import DeferredCall, WaitingCalls
+from buquet.client.transactions.capture import capture, require_prepared
+from buquet.client.transactions.transaction import Transaction
 from buquet.contrib.sqlalchemy.outbox import (
     Outbox,
     bind_of,

@@ -4,7 +4,7 @@ from contextlib import suppress
 
 from sqlalchemy.exc import SQLAlchemyError
 
-from buquet.client.deferred.commit import Call, names_of
+from buquet.client.transactions.commit import Call, names_of
 from buquet.contrib.sqlalchemy.transactions import (
     Leftovers,
     State,

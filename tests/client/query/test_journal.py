@@ -21,7 +21,7 @@ from buquet import (
 from buquet.cli.commands.live import ChangeFeed, RequestBudget
 from buquet.client.query import candidates
 from buquet.client.query.candidates import SMALL_BUCKET_PAGES
-from buquet.client.report import report_on
+from buquet.client.query.report import report_on
 from buquet.core import keys
 from buquet.store import journal, walk
 from buquet.worker.liveness.registration import first_record

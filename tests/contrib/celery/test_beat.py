@@ -10,7 +10,7 @@ from celery.beat import BeatLazyFunc
 from celery.schedules import BaseSchedule, crontab, schedstate
 
 from buquet import Queue, StoreUnavailable, StoreUnclear, Sweeper
-from buquet.client.schedules import Periodic
+from buquet.client.schedules.schedules import Periodic
 from buquet.clock import EPOCH
 from buquet.contrib.celery import beat
 from buquet.contrib.celery.scheduler import Scheduler
@@ -329,7 +329,7 @@ def test_planned_run_that_starts_during_the_takeover_is_not_repeated(make_app, c
     declare_as_0_13(app)
     clock.advance(59)
     with monkeypatch.context() as patch:
-        patch.setattr("buquet.client.planner.Planner.withdraw", lambda _, saved: saved)
+        patch.setattr("buquet.client.schedules.planner.Planner.withdraw", lambda _, saved: saved)
         app.worker.declare_schedules()
     clock.advance(2)
     app.worker.drain()

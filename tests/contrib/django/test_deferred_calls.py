@@ -26,7 +26,7 @@ from buquet import (
     connect,
 )
 from buquet.client import intake
-from buquet.client.deferred import patience
+from buquet.client.transactions import patience
 from buquet.contrib.django import get_queue
 from buquet.contrib.django.outbox import table
 from buquet.contrib.django.outbox.relay import backlog_of

@@ -25,8 +25,8 @@ from sqlalchemy.dialects import mysql
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from buquet import BuquetError, ConfigurationError, StoreUnavailable
-from buquet.client.deferred import patience
 from buquet.client.prune import Pruner
+from buquet.client.transactions import patience
 from buquet.contrib.flask import Buquet
 from buquet.contrib.sqlalchemy import Outbox, submit_on_commit
 from buquet.contrib.sqlalchemy.table import SqlAlchemyTable

@@ -10,8 +10,8 @@ import sqlalchemy as sa
 from sqlalchemy.orm import Session
 
 from buquet import Registry, connect
-from buquet.client.deferred import patience
-from buquet.client.deferred.same_database import WrittenCall
+from buquet.client.transactions import patience
+from buquet.client.transactions.same_database import WrittenCall
 from buquet.contrib.sqlalchemy import Outbox, on_commit, submit_on_commit
 from tests.support.postgres import pgbouncer, postgres_server
 

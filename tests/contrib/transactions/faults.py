@@ -90,7 +90,7 @@ def without_waiting():
     """Skip the pauses between retries, and don't take a busy machine for an outage."""
     with (
         patch.object(SystemClock, "sleep", lambda *_: None),
-        patch("buquet.client.deferred.patience.MAX_WAIT_SECONDS", 60),
+        patch("buquet.client.transactions.patience.MAX_WAIT_SECONDS", 60),
         patch("buquet.outbox.threads.QUERY_TIMEOUT_SECONDS", 60),
     ):
         yield

@@ -11,10 +11,10 @@ from sqlalchemy import text
 from sqlalchemy.exc import DBAPIError
 
 from buquet import TaskNotFound, connect
-from buquet.client.deferred import same_database
-from buquet.client.deferred.calls import WaitingCalls
-from buquet.client.deferred.same_database import WrittenCall
 from buquet.client.submit import promised
+from buquet.client.transactions import same_database
+from buquet.client.transactions.calls import WaitingCalls
+from buquet.client.transactions.same_database import WrittenCall
 from buquet.core import keys
 from buquet.ledger.ledger import Ledger
 from buquet.outbox.commit import OutboxCall

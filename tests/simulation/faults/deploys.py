@@ -6,7 +6,7 @@ from types import SimpleNamespace
 from attrs import evolve
 
 from buquet.client import schedule_sync
-from buquet.client.planner import PLAN_AHEAD, Planner
+from buquet.client.schedules.planner import PLAN_AHEAD, Planner
 from buquet.core import removals
 from buquet.core.owners import Owner
 from buquet.worker.run.run import Run

@@ -4,9 +4,9 @@ from collections.abc import Callable
 
 from attrs import define
 
-from buquet.client.deferred.calls import DeferredCall
 from buquet.client.queue import Queue
-from buquet.client.schedules import ScheduleEdit, serial_id_of_schedule
+from buquet.client.schedules.schedules import ScheduleEdit, serial_id_of_schedule
+from buquet.client.transactions.calls import DeferredCall
 from buquet.core.model import Task
 from buquet.core.schedule import Schedule
 from buquet.core.transitions import Facts

@@ -6,9 +6,9 @@ from collections.abc import Sequence
 from attrs import define
 
 from buquet.client.change.actions import bulk_change
-from buquet.client.deferred.calls import DeferredCall
 from buquet.client.queue import Queue
 from buquet.client.submit.build import CancelTerms
+from buquet.client.transactions.calls import DeferredCall
 from buquet.core.model import Task
 from buquet.core.transitions import Facts
 from buquet.errors import TaskError

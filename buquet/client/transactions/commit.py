@@ -15,11 +15,11 @@ from typing import Protocol
 
 from attrs import define, evolve
 
-from buquet.client.deferred.calls import DeferredCall
-from buquet.client.deferred.submits import DeferredSubmit, is_accepted
 from buquet.client.queue import Queue
 from buquet.client.submit import slow_loops
 from buquet.client.submit.build import Item
+from buquet.client.transactions.calls import DeferredCall
+from buquet.client.transactions.submits import DeferredSubmit, is_accepted
 from buquet.concurrency.shield import shielded
 from buquet.concurrency.threads import call_in_thread
 from buquet.core.model import Task

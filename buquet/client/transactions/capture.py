@@ -10,11 +10,11 @@ from typing import Any, cast
 
 from attrs import evolve
 
-from buquet.client.deferred.submits import DeferredSubmit
 from buquet.client.intake import NewTask, PreparedOptions, Submission
 from buquet.client.queue import Queue
 from buquet.client.submit import append, build, insert, promised, unique
 from buquet.client.submit.build import Item
+from buquet.client.transactions.submits import DeferredSubmit
 from buquet.concurrency import hosts
 from buquet.core import payload
 from buquet.errors import InvalidOptions, InvalidPayload

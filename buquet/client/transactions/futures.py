@@ -3,8 +3,8 @@
 from collections.abc import Sequence
 from typing import Any
 
-from buquet.client.deferred.submits import DeferredSubmit
 from buquet.client.queue import Queue
+from buquet.client.transactions.submits import DeferredSubmit
 from buquet.core import keys
 from buquet.core.model import Task
 from buquet.errors import InvalidOptions
