@@ -100,6 +100,7 @@ def test_a_command_for_cron_imports_only_itself(python, queue, tmp_path, command
     assert commands == {*expected, "worker"}  # which checks its part of the file
     assert not modules & {*WORKER, *FRAMEWORKS, "prometheus_client", "rich.console"}
     assert "buquet.values.encode" not in modules
+    assert "buquet.client.celery" not in modules
 
 
 @pytest.mark.long

@@ -74,6 +74,11 @@ def pauses(names: Iterable[str], ends: Mapping[str, datetime], now: datetime) ->
     return ", ".join(descriptions)
 
 
+def attempt(number: int, max_retries: int) -> str:
+    """Return the number of an attempt, such as `2 of 4`."""
+    return f"{number} of {max_retries + 1}"
+
+
 def payload(value: Any) -> str:
     """Format an input or output as JSON, without escaping non-ASCII characters.
 

@@ -1,6 +1,7 @@
 """How far a page searches, and the link that makes it search further."""
 
-from buquet.dashboard.markup import Markup, markup, tag
+from buquet.client import hints
+from buquet.dashboard.markup import Markup, tag
 from buquet.dashboard.page import first_value
 from buquet.dashboard.widgets import View
 
@@ -23,8 +24,16 @@ def further_clicks(view: View) -> int:
     return clamped_parameter(view, "further", 0, MAX_SEARCH_FURTHER_CLICKS)
 
 
-def further_link(view: View, further: int, last_resort: str) -> Markup:
-    """Return the link "Search further", or advice once it has been clicked often enough."""
-    if further < MAX_SEARCH_FURTHER_CLICKS:
-        return tag.a("Search further", href=view.request.again(further=str(further + 1)))
-    return markup(f"Narrow the filters, or {last_resort}.")
+def factor(view: View) -> int:
+    """Return how many times further than usual the page may search."""
+    return int(SEARCH_FURTHER_BUDGET_FACTOR ** further_clicks(view))
+
+
+def partial_search_warning(view: View, text: str, last_resort: str = "") -> Markup:
+    """Return a warning with the link "Search further", or with advice after too many clicks."""
+    further = further_clicks(view)
+    link = tag.a("Search further", href=view.request.again(further=str(further + 1)))
+    advice = last_resort or f"Use {hints.program()} list --input with the id."
+    return tag.p(
+        text, " ", link if further < MAX_SEARCH_FURTHER_CLICKS else advice, class_="warning"
+    )

@@ -8,12 +8,11 @@ from typing import Any
 
 from attrs import frozen
 
-from buquet.client import hints
+from buquet.client import any_task, hints
 from buquet.client.change.actions import ACTIONS
 from buquet.client.query.stats import LateCount
 from buquet.client.queue import Queue
-from buquet.core import celery_states, texts
-from buquet.core.backlog import is_retrying
+from buquet.core import texts
 from buquet.core.model import Task
 from buquet.core.records import Progress
 from buquet.dashboard.markup import Markup, escape_lines, markup, tag
@@ -99,28 +98,15 @@ def note(text: str) -> Markup:
     return tag.p(text, class_="note")
 
 
-def badge(status: str) -> Markup:
-    """Return a coloured label for a status."""
-    return tag.span(status, class_=f"badge {status}")
+def badge(status: str, label: str = "") -> Markup:
+    """Return a label in the colour of a status."""
+    colour = "archived" if label == "continued" else status
+    return tag.span(label or status, class_=f"badge {colour}")
 
 
 def status_badge(task: Task) -> Markup:
     """Return a task's status badge. A pending task may show as waiting or retrying."""
-    if celery_states.is_continued(task):  # its outcome is that of a later task
-        return tag.span("continued", class_="badge archived")
-    if task.is_waiting:
-        kind = "waiting"
-    elif is_retrying(task):
-        kind = "retrying"
-    else:
-        kind = task.status
-    return tag.span(kind, class_=f"badge {task.status}")
-
-
-def status_and_link(view: View, task: Task) -> Markup:
-    """Return a task's status badge, and a link to the task."""
-    name = with_wrap_points(task.name)
-    return markup(status_badge(task), " ", view.link_to_task(task.id, name, " ", short_id(task.id)))
+    return badge(task.status, any_task.status_label(task))
 
 
 def preformatted(text: str) -> Markup:
@@ -140,7 +126,7 @@ def ago(moment: datetime | None, now: datetime, *, units: int = 2) -> Markup | N
 
 def progress_bar(progress: Progress) -> Markup:
     """Return a progress bar with its percentage and text, or the state of a Celery app's call."""
-    if state := celery_states.text_of_progress(progress):
+    if state := any_task.state_text(progress):
         return markup(state[:MAX_STATE_CHARACTERS])
     done = min(max(progress.fraction, 0.0), 1.0)
     bar = tag.progress(f"{done:.0%}", value=f"{done:.3f}", max="1", aria_label="progress")

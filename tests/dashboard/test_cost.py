@@ -131,6 +131,9 @@ def test_the_page_of_a_task_costs_two_reads_and_one_for_pauses(
     write_heartbeat(queue, running=(runs.id,))
     spent(store)
 
+    browser.open(f"/queue/tasks/{waits.id}")
+    assert spent(store)["list"] == 1  # the workers, which all pages then share
+
     for task, reads in ((waits, 3), (runs, 2)):
         browser.open(f"/queue/tasks/{task.id}")
         assert spent(store) == {"get": reads}

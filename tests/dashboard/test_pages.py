@@ -187,3 +187,12 @@ def test_chart_keeps_counts_of_stopped_workers(
         "Workers report no tasks that finished in the last 60 minutes"
         in browser.open("/queue").text
     )
+
+
+def test_page_of_a_task_says_why_it_does_not_start(browser, queue):
+    limited = queue.submit("mail")
+    unserved = queue.submit("pay")
+    write_heartbeat(queue, task_types=("mail",), held_back=("mail",))
+
+    assert "Waits for the limit" in browser.open(f"/queue/tasks/{limited.id}").text
+    assert "No running worker has a handler" in browser.open(f"/queue/tasks/{unserved.id}").text

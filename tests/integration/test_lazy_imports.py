@@ -269,7 +269,8 @@ def busy(context):
     queue.schedules.save("daily", "in_thread", {}, cron="0 0 29 2 *")
     queue.copy_to(connect("memory:"))
     queue.submit("in_thread", {}, ttl=0)
-    queue.inspector.celery().find(["0" * 32])
+    from buquet.client import any_task
+    any_task.resolve(queue.inspector, ["0" * 32], 100)
 """
 
 WITH_SQLALCHEMY = """

@@ -3,16 +3,13 @@
 from bisect import insort
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from functools import partial
 from itertools import chain
-from typing import Any, Unpack
+from typing import Unpack
 
 from attrs import Factory, evolve, frozen
 
-from buquet.client.change.cancel import Cancel
-from buquet.client.change.replay import Replay
 from buquet.client.change.resubmit import require_ended
-from buquet.client.change.update import BulkChange, dependency_levels, packed_dependencies
+from buquet.client.change.update import dependency_levels, packed_dependencies
 from buquet.client.query.selection import Selection
 from buquet.core import sequences, transitions
 from buquet.core.index import INDEXED_STATUSES
@@ -21,7 +18,6 @@ from buquet.core.transitions import Facts
 from buquet.errors import InvalidOptions
 from buquet.handlers import resolve
 from buquet.handlers.options import CommonOptions, Deadline
-from buquet.ledger.ledger import Ledger
 
 
 @frozen(kw_only=True)
@@ -176,14 +172,3 @@ def action_named(name: str, options: Collection[str] = ()) -> Action:
         names = ", ".join(sorted(action.options)) or "none"
         raise TypeError(f"Unknown option {min(unknown)!r}. Valid options: {names}.")
     return action
-
-
-def bulk_change(
-    ledger: Ledger, name: str, options: Mapping[str, Any], by: str | None, *, is_dry: bool = False
-) -> BulkChange:
-    """Build the `BulkChange` that applies the action `name` with these options."""
-    action = action_named(name, options)
-    classes: dict[str, type[BulkChange]] = {"replay": Replay, "cancel": Cancel}
-    change_class = classes.get(name, BulkChange)
-    transition = partial(action.transition, **options)
-    return change_class(ledger, transition, by, action.wakes_workers, is_dry, action.ends_tasks)

@@ -1,20 +1,23 @@
 """Selects tasks by the exact values of their arguments."""
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 from attrs import define, field
 
 from buquet.core import codec, payload
-from buquet.core.calls import is_django_call, shown_input
+from buquet.core.calls import is_celery_call, is_django_call, shown_input
 from buquet.core.model import Task
 from buquet.errors import InvalidOptions, InvalidPayload
 from buquet.handlers.handler import Handler
-lazy from buquet.core import celery_calls, texts
+lazy from buquet.core import texts
 lazy from buquet.values.encode import encode
 
 HandlerLookup = Callable[[str, Any], Handler | None]
 """Returns the handler for a task's type and input, if this process knows it."""
+
+CallArguments = Callable[[Task], tuple[Mapping[str, Any], Sequence[Any]]]
+"""Returns the arguments of a Celery app's call by name, and those whose names are unknown."""
 
 
 @define(eq=False)
@@ -28,16 +31,19 @@ class ArgumentFilter:
     values: Mapping[str, Any]
     """The wanted values as JSON, by name."""
     _handler_of: HandlerLookup
+    _arguments_of_call: CallArguments
     _unknown_functions: set[str] = field(factory=set, init=False)
     _calls_without_names: set[str] = field(factory=set, init=False)
 
     @classmethod
-    def of(cls, given: Mapping[Any, Any], handler_of: HandlerLookup) -> ArgumentFilter:
+    def of(
+        cls, given: Mapping[Any, Any], handler_of: HandlerLookup, of_call: CallArguments
+    ) -> ArgumentFilter:
         """Return the filter for typed values, or raise `InvalidOptions`."""
         if not given or not all(isinstance(name, str) for name in given):
             raise InvalidOptions(f"input needs at least one argument, by name, not {given!r}.")
         try:
-            return cls(payload.copy(encode(dict(given), "input")), handler_of)
+            return cls(payload.copy(encode(dict(given), "input")), handler_of, of_call)
         except InvalidPayload as error:
             raise InvalidOptions(f"No task can match this filter: {error}") from error
 
@@ -50,7 +56,7 @@ class ArgumentFilter:
         )
 
     def _arguments_of(self, task: Task) -> Any:
-        if celery_calls.id_of(task):
+        if is_celery_call(task.headers):
             return self._arguments_of_celery_call(task)
         if not is_django_call(task.task_type, task.input):
             return shown_input(task.input)
@@ -66,10 +72,9 @@ class ArgumentFilter:
         return kwargs
 
     def _arguments_of_celery_call(self, task: Task) -> Any:
-        arguments = celery_calls.arguments_of(task)
-        named = arguments.by_name
+        named, unnamed = self._arguments_of_call(task)
         others = [value for name, value in self.values.items() if name not in named]
-        if arguments.names is None and others and all(each in arguments.args for each in others):
+        if others and all(each in unnamed for each in others):
             self._calls_without_names.add(task.name)
         return named
 

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 
 from attrs import define
 
-from buquet.client.change.actions import bulk_change
+from buquet.client.any_task import bulk_change
 from buquet.client.queue import Queue
 from buquet.client.submit.build import CancelTerms
 from buquet.client.transactions.calls import DeferredCall

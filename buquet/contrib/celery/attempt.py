@@ -9,9 +9,9 @@ from typing import Any
 
 from attrs import define, field
 
+from buquet.client.celery import canvas
 from buquet.concurrency.backoff import backoff_seconds
 from buquet.contrib.celery import soft_limits
-from buquet.core import celery_canvas
 from buquet.errors import Contention, StoreUnavailable, SubmitUnclear
 from buquet.events.hooks import has_caller
 from buquet.worker import TaskContext
@@ -50,7 +50,7 @@ class Attempt:
     @cached_property
     def later_steps(self) -> tuple[set[str], set[str]]:
         """The ids of the steps after the call, and the task names of those without an id yet."""
-        steps = celery_canvas.later_steps(self.context.task)
+        steps = canvas.later_steps(self.context.task)
         return {step.id for step in steps}, {step.name for step in steps if not step.id}
 
 

@@ -10,13 +10,13 @@ from celery.exceptions import TaskRevokedError
 from celery.utils.time import utcoffset
 from kombu.exceptions import ContentDisallowed
 
+from buquet.client.celery.states import has_reported
 from buquet.client.queue import Queue
 from buquet.clock import SystemClock
 from buquet.contrib.celery import failures, nodes
 from buquet.contrib.celery.board import Message
 from buquet.contrib.celery.courier import courier_of
 from buquet.contrib.celery.request_fields import HOSTNAME, request_of
-from buquet.core.celery_states import has_reported
 from buquet.core.model import Task
 
 NODE_CACHE_SECONDS = 10

@@ -2,8 +2,8 @@
 
 from typing import Any
 
+from buquet.client.celery.calls import CHORD_JOIN
 from buquet.client.queue import Queue
-from buquet.core.celery_calls import CHORD_JOIN
 from buquet.core.records import WorkerRecord
 
 _RECORD_KEY = "celery"

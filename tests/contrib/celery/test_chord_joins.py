@@ -4,7 +4,7 @@ import pytest
 from celery import chain, chord, group
 from celery.exceptions import ChordError
 
-from buquet.core.celery_calls import CHORD_JOIN
+from buquet.client.celery.calls import CHORD_JOIN
 from tests.contrib.celery.apps import declare, declare_tasks, prune_after, run_all
 from tests.support.helpers import wait_until
 

@@ -6,7 +6,7 @@ import pytest
 from celery import chord, group
 
 from buquet import CannotResubmit
-from buquet.core.celery_canvas import call_text
+from buquet.client.celery.canvas import call_text
 from tests.contrib.celery.apps import declare, declare_tasks, prune_after, run_all, stored
 from tests.dashboard.browser import open_page
 

@@ -2,6 +2,7 @@
 
 import json
 import logging
+import re
 from contextlib import ExitStack
 from datetime import UTC, datetime
 from decimal import Decimal
@@ -12,10 +13,10 @@ from celery import chord, group
 from celery.exceptions import ChordError, TaskRevokedError
 
 from buquet import Queue, connect
+from buquet.client.celery.calls import CHORD_JOIN
 from buquet.contrib.celery import chords
 from buquet.core import keys, texts
-from buquet.core.celery_calls import CHORD_JOIN
-from buquet.dashboard import Dashboard, budget
+from buquet.dashboard import Dashboard, budget, description
 from buquet.testing import Crash, FaultyStore
 from tests.contrib.celery.apps import (
     declare,
@@ -172,7 +173,7 @@ def test_unsent_step_shows_which_earlier_step_has_failed(app):
 
     text = page_of(app, result.id).text
 
-    assert "Status failed Comes after failed fail(1)" in text
+    assert "Status failed (not sent) Call add(40) Comes after failed fail(1)" in text
     assert "ValueError: out of stock" in text
 
 
@@ -629,3 +630,20 @@ def test_searches_for_ids_work_on_each_server(make_app, request, kind):
         assert "Waits for pending echo(60)" in page_of(app, chain.id).text
         assert "1 of 2 completed" in page_of(app, parts.id).text
         assert "ChordError" in page_of(app, failed.parent.id).text
+
+
+def test_status_and_page_show_the_same_facts(app_in_file, cli):
+    app = app_in_file
+    tasks = declare_tasks(app)
+    chord([tasks.echo.s(1), tasks.fail.s()], tasks.total.s() | tasks.echo.s()).delay()
+    (tasks.echo.s(1) | tasks.add.s(2).set(countdown=60) | tasks.echo.s()).delay()
+    first = app.queue.submit("native", ttl=60, priority=3, timeout_seconds=9, headers={"a": "b"})
+    app.queue.submit("native", depends_on=first.id)
+    app.queue.resubmit_many([app.queue.cancel(app.queue.submit("native").id).id], archive=True)
+    app.worker.drain()
+
+    for task in app.queue.list():
+        names = re.findall(r"^(\w+): ", cli("status", task.id).stdout, re.MULTILINE)
+        labels = re.findall(r"<(?:dt|h2)>([A-Z][^<]*)", page_of(app, task.id).html)
+
+        assert sorted(labels) == sorted([*map(description._label, names), "History"])

@@ -6,8 +6,8 @@ from datetime import timedelta
 import pytest
 from celery import chord, group
 
-from buquet.core.celery_calls import ID_HEADER, NOTE_TYPE
-from buquet.core.celery_canvas import later_steps
+from buquet.client.celery.canvas import later_steps
+from buquet.core.calls import ID_HEADER, NOTE_TYPE
 from tests.contrib.celery.apps import declare, declare_tasks, prune_after, run_all, stored
 from tests.dashboard.browser import open_page
 

@@ -21,8 +21,8 @@ def _(without_input, task):
 
 
 @wrap("forget", "the end of a task forgets for its whole batch", forgetting.without_inputs)
-def _(without_inputs, batch, task_ids):
-    return without_inputs(batch, task_ids and {task.id for task in batch.tasks})
+def _(without_inputs, batch, task_ids, remains_of):
+    return without_inputs(batch, task_ids and {task.id for task in batch.tasks}, remains_of)
 
 
 @wrap("forget", "a task is replayed without its input", transitions.replay)

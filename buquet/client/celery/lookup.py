@@ -6,24 +6,23 @@ of its own, so it takes a search for the tasks that mention it.
 
 import math
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 
 from attrs import define, evolve, field, frozen
 
-from buquet.client.query.listing import Search
+from buquet.client.celery import canvas, states
+from buquet.client.celery.canvas import Part, Step
+from buquet.client.celery.states import State
+from buquet.client.query.inspector import Inspector
 from buquet.client.query.read_ahead import read_each
 from buquet.client.query.selection import Selection
-from buquet.core import celery_canvas, celery_states
-from buquet.core.celery_canvas import Part, Step
-from buquet.core.celery_states import State
 from buquet.core.model import Task, TaskStatus, without_unread_payloads
 from buquet.errors import DamagedObject
 from buquet.ledger.ledger import Ledger
-lazy from buquet.client import celery_ids
-lazy from buquet.client.celery_ids import Record
-lazy from buquet.core import celery_calls
-lazy from buquet.core.celery_calls import as_dict, as_list, is_join, unpacked
+lazy from buquet.client.celery import calls, ids
+lazy from buquet.client.celery.calls import as_dict, as_list, is_join, unpacked
+lazy from buquet.client.celery.ids import Record
 
 _UNSUCCESSFUL = (TaskStatus.FAILED, TaskStatus.EXPIRED, TaskStatus.CANCELLED)
 
@@ -45,6 +44,11 @@ class Call:
     """Whether it was revoked before it could be sent."""
 
     @property
+    def calls(self) -> Sequence[Call]:
+        """The call alone, so that it can be treated like a group."""
+        return [self]
+
+    @property
     def current_task(self) -> Task | None:
         """The task on which the call's outcome depends now."""
         return self.task or self.sender
@@ -53,9 +57,7 @@ class Call:
     def is_open_chord(self) -> bool:
         """Whether the id is that of a chord whose join hasn't sent the body."""
         return bool(
-            self.sender
-            and is_join(self.sender)
-            and celery_canvas.chord_id_of(self.sender) == self.id
+            self.sender and is_join(self.sender) and canvas.chord_id_of(self.sender) == self.id
         )
 
     @property
@@ -71,7 +73,7 @@ class Call:
         # After a replay of the sender, the noted failure no longer holds.
         if self.sender and not (self.sender.status.is_final or self.is_revoked):
             return TaskStatus.PENDING
-        if noted := celery_states.STATUS_BY_FINAL_STATE.get(self.state.get("status", "")):
+        if noted := states.STATUS_BY_FINAL_STATE.get(self.state.get("status", "")):
             return noted
         outcome = self.sender.outcome if self.sender else None
         return outcome if outcome in _UNSUCCESSFUL else None
@@ -89,16 +91,16 @@ class Call:
         if self.status not in _UNSUCCESSFUL:
             return None
         if self.task is None and self.state:
-            return celery_states.result_text(self.state)
+            return states.result_text(self.state)
         task = self.current_task
-        return (celery_states.revocation_of(task) or task.last_error) if task else None
+        return (states.revocation_of(task) or task.last_error) if task else None
 
 
 def summary(task: Task) -> str:
     """Return a task's call as `name(arguments)`, without reading a large input."""
     task = without_unread_payloads(task)
     is_missing = task.input is None and (task.is_input_forgotten or "input" in task.apart)
-    return f"{task.name}(…)" if is_missing else celery_canvas.call_text(task)
+    return f"{task.name}(…)" if is_missing else canvas.call_text(task)
 
 
 @frozen(kw_only=True)
@@ -106,8 +108,10 @@ class Group:
     """A group of calls, or the header of a chord."""
 
     id: str
-    parts: Sequence[Call]
+    calls: Sequence[Call]
     """The parts that were read."""
+    task: None = None
+    """A group is never sent as one task."""
     total: int
     own_task: Task | None = None
     """The latest task of the chord's join, if this is a header."""
@@ -116,13 +120,13 @@ class Group:
 
     @property
     def counts(self) -> Counter[TaskStatus | None]:
-        """How many of `parts` have each status."""
-        return Counter(part.status for part in self.parts)
+        """How many of `calls` have each status."""
+        return Counter(part.status for part in self.calls)
 
     @property
     def is_exact(self) -> bool:
         """Whether all parts were read."""
-        return self.is_whole and len(self.parts) == self.total
+        return self.is_whole and len(self.calls) == self.total
 
     @property
     def status(self) -> TaskStatus:
@@ -147,7 +151,7 @@ class Group:
         def rank(part: Call) -> tuple[bool, bool]:
             return part.status not in _UNSUCCESSFUL, part.status is TaskStatus.COMPLETED
 
-        return sorted(self.parts, key=rank)
+        return sorted(self.calls, key=rank)
 
 
 @define
@@ -184,15 +188,19 @@ class CeleryLookup:
     """Looks up ids from Celery.
 
     Args:
-        search: starts a search within the caller's budget of requests.
+        most_requests: the budget of a search. See `Inspector.tasks`.
         most_parts: how many parts of one group to read.
     """
 
-    _ledger: Ledger
-    _search: Callable[[Selection], Search]
+    _inspector: Inspector
+    _most_requests: float = math.inf
     _most_parts: float = math.inf
     is_truncated: bool = field(default=False, init=False)
     """Whether a search has run out of requests."""
+
+    @property
+    def _ledger(self) -> Ledger:
+        return self._inspector.ledger
 
     def find(self, wanted_ids: Collection[str]) -> dict[str, Call | Group]:
         """Return what each known id stands for. All ids share one search."""
@@ -206,64 +214,65 @@ class CeleryLookup:
 
     def noted_state(self, task: Task) -> State:
         """Read the state that was stored for a call from outside it, or that was too large."""
-        note = celery_ids.read_note(self._ledger, celery_calls.id_of(task) or task.id)
-        return celery_states.state_in(note.get("state"))
+        note = ids.read_note(self._ledger, calls.id_of(task) or task.id)
+        return states.state_in(note.get("state"))
 
     def join_before(self, task: Task) -> Task | None:
         """Read the join that has sent a call, if the call is the body of a chord."""
-        join_id = celery_canvas.join_id_for(celery_calls.id_of(task) or task.id)
-        return celery_ids.read_join(self._ledger, join_id)
+        join_id = canvas.join_id_for(calls.id_of(task) or task.id)
+        return ids.read_join(self._ledger, join_id)
 
     def chord(self, join: Task) -> Group:
         """Read the parts of a join's chord, and the join's latest task."""
-        join = celery_ids.latest_join(self._ledger, join)
-        group_id = celery_canvas.header_id_of(join)
-        parts = celery_canvas.parts_of_join(join)
-        added = as_dict(celery_ids.read_note(self._ledger, group_id).get("added"))
-        parts += celery_canvas.parts_in([unpacked(each).get("result") for each in added.values()])
+        join = ids.latest_join(self._ledger, join)
+        group_id = canvas.header_id_of(join)
+        parts = canvas.parts_of_join(join)
+        added = as_dict(ids.read_note(self._ledger, group_id).get("added"))
+        parts += canvas.parts_in([unpacked(each).get("result") for each in added.values()])
         return evolve(self._group(group_id, parts, {}), own_task=join)
 
     def _read_directly(self, celery_id: str) -> Call | Group | None:
-        record = celery_ids.read(self._ledger, celery_id)
+        record = ids.read(self._ledger, celery_id)
         if record.task and is_join(record.task):
-            return Call(id=celery_id, task=celery_ids.latest_join(self._ledger, record.task))
+            return Call(id=celery_id, task=ids.latest_join(self._ledger, record.task))
         if saved := as_list(unpacked(record.note.get("group")).get("results")):
-            return self._group(celery_id, celery_canvas.parts_in([saved]), {})
+            return self._group(celery_id, canvas.parts_in([saved]), {})
         call = self._call(celery_id, record)
         if call.task is None and call.sender is None:
             call = evolve(call, task=record.task)  # it has been replaced, by something unknown
         return call if call.current_task or call.state else None
 
     def _call(self, celery_id: str, record: Record) -> Call:
-        state = celery_states.state_in(record.note.get("state"))
+        state = states.state_in(record.note.get("state"))
         call = Call(id=celery_id, state=state, is_revoked="revoked_until" in record.note)
-        if record.task and not celery_states.is_continued(record.task):
+        if record.task and not states.is_continued(record.task):
             return evolve(call, task=record.task)
-        join = celery_ids.read_join(self._ledger, celery_canvas.join_id_for(celery_id))
+        join = ids.read_join(self._ledger, canvas.join_id_for(celery_id))
         if join and join.outcome is not TaskStatus.COMPLETED:
             return _sent_by(call, join)
         return call
 
     def _group(self, group_id: str, parts: Sequence[Part], steps: Mapping[str, Call]) -> Group:
         def read(part: Part) -> Call:
-            call = self._call(part.id, celery_ids.read(self._ledger, part.id))
+            call = self._call(part.id, ids.read(self._ledger, part.id))
             if call.current_task:
                 return call
             if part.id in steps:
                 return evolve(call, sender=steps[part.id].sender, step=steps[part.id].step)
             for earlier_id in part.earlier_ids:
-                earlier = self._call(earlier_id, celery_ids.read(self._ledger, earlier_id))
+                earlier = self._call(earlier_id, ids.read(self._ledger, earlier_id))
                 if earlier.current_task:
                     return _sent_by(call, earlier.current_task)
             return call
 
         first = parts[: int(min(len(parts), self._most_parts))]
-        calls = list(read_each(self._ledger.store, read, first))
-        return Group(id=group_id, parts=calls, total=len(parts))
+        found = list(read_each(self._ledger.store, read, first))
+        return Group(id=group_id, calls=found, total=len(parts))
 
     def _search_for(self, wanted_ids: set[str]) -> _Mentions:
         mentions = _Mentions()
-        search = self._search(Selection(statuses=tuple(TaskStatus), celery_ids=wanted_ids))
+        wanted = Selection(statuses=tuple(TaskStatus), celery_ids=wanted_ids)
+        search = self._inspector.tasks(wanted, self._most_requests)
         for task in search:
             with suppress(DamagedObject):  # its large input has just been pruned
                 self._note_mentions(task, wanted_ids, mentions)
@@ -273,17 +282,17 @@ class CeleryLookup:
         return mentions
 
     def _note_mentions(self, task: Task, wanted_ids: set[str], mentions: _Mentions) -> None:
-        if is_join(task) and (group_id := celery_canvas.header_id_of(task)) in wanted_ids:
+        if is_join(task) and (group_id := canvas.header_id_of(task)) in wanted_ids:
             mentions.joins.setdefault(group_id, task)
-        group_id, place = celery_canvas.group_of(task) or ("", 0)
+        group_id, place = canvas.group_of(task) or ("", 0)
         if group_id in wanted_ids and group_id not in mentions.joins:
-            join_id = celery_canvas.join_id_of_part(task)
+            join_id = canvas.join_id_of_part(task)
             is_first = group_id not in mentions.places
-            mentions.places.setdefault(group_id, {})[celery_calls.id_of(task) or task.id] = place
+            mentions.places.setdefault(group_id, {})[calls.id_of(task) or task.id] = place
             # The join may be far down in the search, behind all the parts that have finished.
-            if is_first and join_id and (join := celery_ids.read_join(self._ledger, join_id)):
+            if is_first and join_id and (join := ids.read_join(self._ledger, join_id)):
                 mentions.joins[group_id] = join
-        for step in celery_canvas.later_steps(task):
+        for step in canvas.later_steps(task):
             group_ids = wanted_ids.intersection(step.place_by_group) if step.id else ()
             for key in group_ids:
                 mentions.places.setdefault(key, {})[step.id] = step.place_by_group[key]
@@ -299,7 +308,7 @@ class CeleryLookup:
             return evolve(group, is_whole=not self.is_truncated)
         if celery_id not in mentions.calls:
             return None
-        call = self._call(celery_id, celery_ids.read(self._ledger, celery_id))  # it may be sent now
+        call = self._call(celery_id, ids.read(self._ledger, celery_id))  # it may be sent now
         unsent = mentions.calls[celery_id]
         return call if call.current_task else evolve(call, sender=unsent.sender, step=unsent.step)
 
@@ -307,9 +316,9 @@ class CeleryLookup:
 def _needs_search(found: Call | Group | None) -> bool:
     if not isinstance(found, Call):
         return found is None
-    return celery_states.is_continued(found.task) if found.task else found.sender is None
+    return states.is_continued(found.task) if found.task else found.sender is None
 
 
 def _sent_by(call: Call, sender: Task) -> Call:
-    steps = (step for step in celery_canvas.later_steps(sender) if step.id == call.id)
+    steps = (step for step in canvas.later_steps(sender) if step.id == call.id)
     return evolve(call, sender=sender, step=next(steps, None))

@@ -12,14 +12,12 @@ from typing import Any
 
 from attrs import field, frozen
 
-from buquet.core.calls import shown_input
+from buquet.core.calls import ID_HEADER, shown_input
 from buquet.core.model import Task
 
 CHORD_JOIN = "celery.chord_unlock"
 """The type of the task that waits for a chord's parts, and then sends its body."""
-NOTE_TYPE = "celery.note"
 
-ID_HEADER = "celery_id"
 SENDER_HEADER = "celery_sender"
 CHORD_HEADER = "celery_chord"
 """The id of the chord whose join needs the call's result."""
@@ -55,19 +53,8 @@ def is_join(task: Task) -> bool:
 
 
 def app_headers(task: Task) -> dict[str, str]:
-    """Return a task's headers without those that only buquet's Celery backend needs."""
-    if ID_HEADER not in task.headers:
-        return dict(task.headers)
+    """Return a call's headers without those that only buquet's Celery backend needs."""
     return {name: value for name, value in task.headers.items() if name not in _OWN_HEADERS}
-
-
-def time_limit(task: Task) -> float | None:
-    """Return a task's timeout, unless it stands for a call without a time limit."""
-    return (
-        None
-        if id_of(task) and task.timeout_seconds == NO_TIME_LIMIT_SECONDS
-        else (task.timeout_seconds)
-    )
 
 
 def as_call(input: Any) -> dict[str, Any]:

@@ -10,13 +10,14 @@ from contextlib import suppress
 from datetime import timedelta
 from typing import NamedTuple
 
-from buquet.client import by_name
-from buquet.client.by_name import Note
+from buquet.client.celery import by_name, calls, canvas, states
+from buquet.client.celery.by_name import Note
+from buquet.client.celery.calls import CHORD_JOIN
+from buquet.client.celery.canvas import Step
 from buquet.client.submit.unique import CELERY_SCOPE
 from buquet.concurrency.fan_out import act_on_each
-from buquet.core import celery_calls, celery_canvas, celery_states, keys, transitions
-from buquet.core.celery_calls import CHORD_JOIN, NOTE_TYPE
-from buquet.core.celery_canvas import Step
+from buquet.core import keys, transitions
+from buquet.core.calls import NOTE_TYPE
 from buquet.core.model import Batch, Task, TaskStatus
 from buquet.core.transitions import Facts, copy_id_of
 from buquet.errors import TaskNotFound
@@ -41,11 +42,6 @@ def read(ledger: Ledger, celery_id: str) -> Record:
     if not (task or keys.is_random_uuid(celery_id)):  # a schedule's run has buquet's own id
         task = by_name.task_or_none(ledger, celery_id)
     return Record(task and _latest_copy(ledger, task), note)
-
-
-def batch_id_of(celery_id: str) -> str:
-    """Return the batch of the first task with an id, whether or not that has been sent."""
-    return by_name.first_id_with_key(CELERY_SCOPE, celery_id)
 
 
 def read_note(ledger: Ledger, celery_id: str) -> Note:
@@ -82,19 +78,19 @@ def latest_join(ledger: Ledger, join: Task) -> Task:
 
 def continuation(ledger: Ledger, task: Task) -> Task | None:
     """Return the unfinished task that has taken over from a call that has passed its id on."""
-    celery_id = celery_calls.id_of(task) or task.id
-    latest = latest_join(ledger, task) if celery_calls.is_join(task) else None
+    celery_id = calls.id_of(task) or task.id
+    latest = latest_join(ledger, task) if calls.is_join(task) else None
     latest = latest or read(ledger, celery_id).task
-    if latest and celery_states.is_continued(latest) and not celery_calls.is_join(task):
+    if latest and states.is_continued(latest) and not calls.is_join(task):
         # If a chord has replaced it, the rest of its chain is a part of that chord's body.
-        ids = [celery_id, *(step.id for step in celery_canvas.awaited_steps(latest))]
-        latest = read_join(ledger, celery_canvas.join_id_for(ids[-1]))
+        step_ids = [celery_id, *(step.id for step in canvas.awaited_steps(latest))]
+        latest = read_join(ledger, canvas.join_id_for(step_ids[-1]))
     return latest if latest and not latest.status.is_final else None
 
 
 def forget_output(ledger: Ledger, task: Task) -> None:
     """Delete the result of a call that has completed, unless it has only passed its id on."""
-    if task.outcome is not TaskStatus.COMPLETED or celery_states.is_continued(task):
+    if task.outcome is not TaskStatus.COMPLETED or states.is_continued(task):
         return
 
     def forget(batch: Batch, facts: Facts) -> Batch:
@@ -114,12 +110,12 @@ def revoke_later_steps(ledger: Ledger, task: Task) -> None:
 
     Nothing else leads from their ids to that call, so `get` would wait for them for ever.
     """
-    reason = celery_states.revocation_of(task) or "revoked"
+    reason = states.revocation_of(task) or "revoked"
 
     def revoke(step: Step) -> None:
         _note_revocation(ledger, step.id, reason, {"task": step.name})
 
-    list(act_on_each(revoke, celery_canvas.awaited_steps(task), name="revoke"))
+    list(act_on_each(revoke, canvas.awaited_steps(task), name="revoke"))
 
 
 def revoke_unsent(ledger: Ledger, name_by_id: Mapping[str, str], sender: Task) -> dict[str, Task]:
@@ -136,9 +132,9 @@ def revoke_unsent(ledger: Ledger, name_by_id: Mapping[str, str], sender: Task) -
     for celery_id, name in name_by_id.items():
         revoke(celery_id, name)
         task = read(ledger, celery_id).task
-        if task and not celery_states.is_continued(task):
+        if task and not states.is_continued(task):
             sent[celery_id] = task
-    later = celery_canvas.steps_after(sender, name_by_id.keys() - sent.keys())
+    later = canvas.steps_after(sender, name_by_id.keys() - sent.keys())
     list(act_on_each(lambda step: revoke(step.id, step.name), later, name="revoke"))
     return sent
 
@@ -146,16 +142,16 @@ def revoke_unsent(ledger: Ledger, name_by_id: Mapping[str, str], sender: Task) -
 def _note_revocation(ledger: Ledger, celery_id: str, reason: str, fields: Note) -> None:
     # A replaced call has the id too, and a final state only holds for the task that it names.
     task = read(ledger, celery_id).task
-    if task and not celery_states.is_continued(task):
+    if task and not states.is_continued(task):
         return
     now = ledger.now()
 
     def revoked(note: Note) -> Note:
-        noted = celery_states.state_in(note.get("state"))
-        if noted.get("status") in celery_states.STATUS_BY_FINAL_STATE:
+        noted = states.state_in(note.get("state"))
+        if noted.get("status") in states.STATUS_BY_FINAL_STATE:
             return note | fields
         times = {"date_done": now.isoformat(), "at": now.timestamp()}
-        state = celery_states.revoked_state(reason) | times
+        state = states.revoked_state(reason) | times
         state_of = [task.id, task.version] if task else None
         return note | fields | {"id": celery_id, "state": state, "state_of": state_of}
 

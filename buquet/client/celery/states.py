@@ -8,8 +8,8 @@ from typing import Any
 
 from buquet.core.model import Task, TaskStatus, without_unread_payloads
 from buquet.core.records import Progress
-lazy from buquet.core import celery_calls
-lazy from buquet.core.celery_calls import as_dict, as_list, unpacked, value_text
+lazy from buquet.client.celery import calls
+lazy from buquet.client.celery.calls import as_dict, as_list, unpacked, value_text
 
 State = dict[str, Any]
 
@@ -40,7 +40,7 @@ def state_in(stored: Any) -> State:
 def is_continued(task: Task) -> bool:
     """Return whether a call has completed only by passing its id on to another task."""
     output = without_unread_payloads(task).output
-    return celery_calls.id_of(task) is not None and CONTINUED_KEY in as_dict(output)
+    return calls.id_of(task) is not None and CONTINUED_KEY in as_dict(output)
 
 
 def revoked_state(reason: str) -> State:
@@ -102,11 +102,8 @@ def text_of_progress(progress: Progress) -> str | None:
     return state_text(state) if state and state["status"] == progress.text else None
 
 
-def attempt_text(task: Task, attempt: int | None = None) -> str:
-    """Return `2 of 4`, or only `2` for a call, whose task has spare attempts for killed workers."""
-    number = task.attempt if attempt is None else attempt
-    if celery_calls.id_of(task) is None:
-        return f"{number} of {task.max_retries + 1}"
+def attempt_text(task: Task, number: int) -> str:
+    """Return `2` and not `2 of 4`, since a call's task has spare attempts for killed workers."""
     has_only_failed_it = str(task.last_error).startswith(f"WorkerLostError: {HAS_DIED}")
     return str(number - 1 if has_only_failed_it else number)
 
@@ -114,10 +111,10 @@ def attempt_text(task: Task, attempt: int | None = None) -> str:
 def current_state(task: Task, progress: Progress | None, noted: State) -> str | None:
     """Return the latest state of an unfinished call, such as one from `update_state`."""
     reported = state_in(progress.data) if progress else {}
-    states = [each for each in (reported, noted) if each and not _is_final(each)]
-    if task.status.is_final or not states:
+    unfinished = [each for each in (reported, noted) if each and not _is_final(each)]
+    if task.status.is_final or not unfinished:
         return None
-    return state_text(max(states, key=lambda state: state["at"]))
+    return state_text(max(unfinished, key=lambda state: state["at"]))
 
 
 def _is_final(state: State) -> bool:
@@ -133,7 +130,7 @@ def outcome_text(task: Task) -> str | None:
 
 
 def cancel_reason(task: Task) -> str:
-    """Return why a task was cancelled. For a call, also say if its process was terminated."""
-    if celery_calls.id_of(task) and revocation_of(task) == "terminated":
+    """Return why a call was cancelled, and whether its process was terminated."""
+    if revocation_of(task) == "terminated":
         return f"{task.cancel_reason or 'revoked'}, and terminated while it was running"
     return task.cancel_reason
