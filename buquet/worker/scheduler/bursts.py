@@ -39,9 +39,8 @@ class Bursts:
         waits_until = self._load.now + self._load.patience
         due_batches = self._due_batches()
         put_off_batches = [each for each in due_batches if self._is_put_off(each, waits_until)]
-        has_work = len(put_off_batches) < len(due_batches) or self._has_work_beyond_cuts(
-            waits_until
-        )
+        has_work_in_memory = len(put_off_batches) < len(due_batches)
+        has_work = has_work_in_memory or self._has_work_beyond_cuts(waits_until)
         may_get_tasks = self._scans.is_listing or self._load.monotonic < self._retries_due_at
         return BurstStatus(
             must_go_on=has_work or may_get_tasks,
@@ -66,6 +65,7 @@ class Bursts:
         """Return whether a limit holds a batch back for longer than a burst waits."""
         waits_for_limit = candidate.waits_for in LIMIT_REASONS
         opens_at = candidate.not_before if waits_for_limit else self._opens_at(candidate)
+        # A late batch isn't put off, because the burst has to expire its tasks.
         return waits_until < opens_at and self._load.now < candidate.deadline
 
     def _opens_at(self, batch_or_lane: Candidate | LaneKey) -> float:

@@ -51,13 +51,14 @@ class ClaimMargin:
     def note_lead_time(self, seconds: float) -> None:
         """Record the lead time of a task that can still start."""
         self._lead_times.append(seconds)
-        if self._seconds_at_last_miss and self.seconds:
+        if self._seconds_at_last_miss and self.seconds:  # shorter lead times lower the margin's cap
             self._seconds_at_last_miss = min(self._seconds_at_last_miss, self._max_seconds())
 
     def note_wasted_read(self, candidate: Candidate, seconds: float) -> None:
         """Record a read that won no task. It counts as a miss if it ran into the deadline."""
         now = self._load.now
-        if now - seconds < candidate.deadline <= now + DEADLINE_ROUNDING_SECONDS:
+        begun_at = now - seconds
+        if begun_at < candidate.deadline <= now + DEADLINE_ROUNDING_SECONDS:
             self.note_miss(seconds)
 
     def note_miss(self, wasted_seconds: float) -> None:

@@ -80,7 +80,7 @@ class Suspects:
     def seconds_to_wait(self) -> float:
         """Return how long another suspect should wait before it is considered again; else 0."""
         now = self._load.monotonic
-        if self._task_id is None:
+        if self._task_id is None:  # only the pause after the last suspect is left
             return _seconds_until(self._next_allowed_at, now)
         # Each check costs a read, so checks get rarer as the running suspect goes on.
         return min(max(now - self._begun_at, MIN_RECHECK_SECONDS), HOLD_SECONDS)
@@ -132,7 +132,8 @@ class HeadStart:
 
     def seconds_to_wait(self, task: Task) -> float:
         """Return in how many seconds a waiting task is checked again, or 0 if it may start."""
-        if task.available_at.timestamp() < self._holds_tasks_due_since:
+        has_waited_across_runs = task.available_at.timestamp() < self._holds_tasks_due_since
+        if has_waited_across_runs:
             return 0
         return _seconds_until(self._ends_at, self._load.monotonic)
 
@@ -171,7 +172,7 @@ class CrashWaits:
     def startable(self, tasks: Sequence[Task]) -> Sequence[Task]:
         """Return the due tasks that don't have to wait."""
         requires_deadline = self._load.monotonic < self.suspects.requires_deadline_until
-        if not (requires_deadline or any(map(_lost_count, tasks))):
+        if not (requires_deadline or any(map(_lost_count, tasks))):  # no crash affects them
             return tasks
         return list(filterfalse(self._must_wait, tasks))
 
@@ -179,7 +180,8 @@ class CrashWaits:
         """Record that a task isn't `startable`. Return in how many seconds to check it again."""
         if seconds := self._seconds_until_turn(task):
             return seconds
-        # Otherwise, the running tasks of a busy worker would never all have finished.
+        # It is a last attempt, which waits for the running tasks. Hold new tasks back, or a busy
+        # worker would always be running some.
         self.suspects.make_room()
         return LAST_ATTEMPT_RECHECK_SECONDS
 
@@ -190,8 +192,9 @@ class CrashWaits:
         """Return how long a task waits for the running suspect or the head start; else 0."""
         now = self._load.monotonic
         suspects = self.suspects
-        if is_suspect(task):
+        if is_suspect(task):  # suspects run one at a time, and let other tasks go first
             return suspects.seconds_to_wait() or self._seconds_for_others(task)
+        # Tasks without a deadline wait for a suspect's last attempt.
         if task.expires_at is None and now < suspects.requires_deadline_until:
             return _seconds_until(suspects.requires_deadline_until, now)
         return self._seconds_for_recovered_task(task)
@@ -207,7 +210,7 @@ class CrashWaits:
 
     def _seconds_for_others(self, suspect: Task) -> float:
         """Return how long a suspect lets other tasks go first, although no suspect is running."""
-        if not self._can_spare(suspect, DEADLINE_RISK_MARGIN_SECONDS):
+        if not self._can_spare(suspect, DEADLINE_RISK_MARGIN_SECONDS):  # it is about to expire
             return 0
         # A task that has been through one crash may be a culprit too.
         if any(claim.task.lost_count == 1 for claim in self._in_flight.claims):
@@ -221,13 +224,15 @@ class CrashWaits:
         """Return whether this is a suspect's last attempt, which waits for running tasks."""
         if not (is_suspect(task) and is_on_last_attempt(task)):
             return False
-        if not self._can_spare(task, DEADLINE_RISK_MARGIN_SECONDS):
+        if not self._can_spare(task, DEADLINE_RISK_MARGIN_SECONDS):  # it is about to expire
             return False
+        # It waits only for tasks without a deadline that haven't already run for long.
         since = self._load.monotonic - LONG_TASK_SECONDS
         recent_claims = (claim for claim in self._in_flight.claims if claim.claimed_at > since)
         return any(claim.task.expires_at is None for claim in recent_claims)
 
     def _can_spare(self, task: Task, seconds: float) -> bool:
+        """Return whether a task can wait for some seconds without missing its deadline."""
         return deadline_of(task) > self._load.now + seconds
 
     # --- events

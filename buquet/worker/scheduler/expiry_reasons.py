@@ -53,7 +53,7 @@ class ExpiryReasons:
 
     def _kinds_to_blame(self, task: Task, limit: str, reason: WaitReason | None) -> tuple[str, ...]:
         """Return the held-back kinds that may explain why this task is late."""
-        if reason in LIMIT_REASONS:
+        if reason in LIMIT_REASONS:  # a limit still holds it back
             return (task.kind,)
         # If this worker hasn't used the task's limit key, only other keys of its kind were full.
         is_unused = limit and not (self._grants.knows(limit) or self._rules.local_limit(task.kind))
@@ -69,6 +69,7 @@ class ExpiryReasons:
         return [evolve(record, lease_expires_at=lease_end) for record in records]
 
     def _pauses_to_blame(self, reason: WaitReason | None) -> Collection[str]:
+        """Return the pauses that may explain why a task with this verdict is late."""
         if reason is WaitReason.PAUSED:
             return [ALL_TASK_TYPES]
         # The queue of a type without a handler may be paused.

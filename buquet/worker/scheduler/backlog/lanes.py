@@ -128,8 +128,9 @@ class Lane:
     @property
     def refill_end(self) -> EntrySortKey | None:
         """The position at which a refill may stop, since the lane is full again; else None."""
-        if ALL_TENANTS in self.cuts:
+        if ALL_TENANTS in self.cuts:  # no tenant has room for later entries
             return self.cuts[ALL_TENANTS]
+        # Otherwise, each tenant that the refill is for must have been truncated again.
         is_full = self.cuts and all(tenant in self.cuts for tenant in self._refilled_tenants)
         return max(self.cuts.values()) if is_full else None
 
@@ -177,7 +178,8 @@ def ttl_class(candidate: Candidate) -> int:
     entry = candidate.entry
     if candidate.is_recovered:
         return RECOVERED
-    if entry.tail and candidate.due < entry.due:
+    is_released = entry.tail and candidate.due < entry.due  # its key records an earlier wait
+    if is_released:
         return RELEASED if candidate.can_wait else RECOVERED
     if entry.expires is None:
         return NO_TTL

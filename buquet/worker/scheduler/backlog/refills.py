@@ -36,7 +36,7 @@ class Refills:
         lane.last_position = candidates[-1].entry.position if candidates else None
         peers_count = len(candidates) - len(self._own(candidates))
         is_needed = lane.is_partial or peers_count > MAX_PEERS_BATCHES_WITHOUT_REFILL
-        if lane_key is WAITING or not is_needed:
+        if lane_key is WAITING or not is_needed:  # `WAITING` is refilled by time instead
             lane.forget_stocks()
             return
         self._take_stock(lane, ALL_TENANTS, candidates)
@@ -59,7 +59,9 @@ class Refills:
         worker then goes on into their shares.
         """
         own = self._own(candidates)
-        batches = own if len(own) >= LISTING_COST_IN_READS / 2 else candidates
+        is_share_tiny = len(own) < LISTING_COST_IN_READS / 2
+        batches = candidates if is_share_tiny else own
+        # The lane is low once three quarters of this many batches have left the ready queue.
         usable_count = min(max(len(own), LISTING_COST_IN_READS), len(batches))
         keys = {each.entry.key for each in batches}
         stock = Stock(keys, low_mark=len(keys) - usable_count + usable_count // 4)
@@ -89,6 +91,7 @@ class Refills:
         if any(lane_key.limit for lane_key in lane_keys):
             lane_keys += [key for key, lane in self._lanes.items() if key.limit and lane.cuts]
         lane_keys = list(dict.fromkeys(lane_keys))
+        # Start with an empty range, and widen it to cover each lane.
         end = position_after(now)
         since = end
         until = position_before(0.0)

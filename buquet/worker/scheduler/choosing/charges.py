@@ -81,8 +81,9 @@ class Charges:
         is free. By thread time alone, the tenant with the shortest tasks would get most starts.
         """
         spacing = self._rules.rate_spacing(kind)
-        if not spacing or self._queue.first(self._waits_only_for_thread):
+        if not spacing or self._queue.first(self._waits_only_for_thread):  # threads are scarce
             return seconds
+        # Starts are scarce, and so are threads if none is free.
         return spacing if self._in_flight.free_threads > 0 else max(spacing, seconds)
 
     def _waits_only_for_thread(self, batch: Candidate) -> bool:

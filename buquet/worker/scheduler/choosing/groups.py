@@ -53,7 +53,7 @@ class Groups:
 
     def fits(self, batch: Candidate, first_batch: Candidate, size: int) -> bool:
         """Return whether a batch may join a group of this size, which began with `first_batch`."""
-        if self._bounds is None:
+        if self._bounds is None:  # on SQLite, a group has only one kind
             return batch.tasks <= 1 and batch.kind == first_batch.kind
         # Races for a peer's share would delay the tasks of this worker's own share.
         if self._roster.may_be_taken(batch) != self._roster.may_be_taken(first_batch):
@@ -73,10 +73,11 @@ class Groups:
         A task that runs at most once can't be prefetched. With a copy, the write of a result can
         claim it, so that it needn't have a read and a write of its own.
         """
-        if not self._groups_commits or len(batch.unfinished) != 1:
+        if not self._groups_commits or len(batch.unfinished) != 1:  # it can't be part of a group
             return False
         [task] = batch.unfinished
         is_at_most_once = task.max_retries == 0 or task.kind in self._rules.at_most_once_kinds
+        # A task that has been through a crash, or has a limit, is claimed in the usual way.
         if not is_at_most_once or task.lost_count or self._rules.is_limited(task.kind):
             return False
         return task.is_available_at(now)

@@ -51,14 +51,17 @@ class OldTaskQuota:
     def may_jump(self, urgent_batch: Candidate, oldest_batch: Candidate) -> bool:
         """Return whether an urgent batch goes before the oldest batch of its priority."""
         owes_start = self._jumps >= URGENT_PER_OLD
+        # With one thread, or under one limit, they can only take turns.
         if not self.shares_threads(urgent_batch, oldest_batch.kind, oldest_batch.limit):
             return not owes_start
-        if not (owes_start or self._owes_time):
+        old_tasks_have_had_their_share = not (owes_start or self._owes_time)
+        if old_tasks_have_had_their_share:
             return True
         use = self._thread_use(oldest_batch.kind, oldest_batch.entry.priority)
         if use.shared_threads <= 1 and not owes_start:
             # With only one thread to share, repaying time would leave urgent tasks nothing.
             return True
+        # Old tasks are owed something, so they go first until they have all their threads.
         return self.claimable_old_tasks(oldest_batch.kind, oldest_batch.entry.priority) <= 0
 
     @property
@@ -105,7 +108,7 @@ class OldTaskQuota:
             elif has_higher_priority or (
                 claim.is_old and self._estimates.far_outlasts(claim, kind)
             ):
-                use.shared_threads -= 1
+                use.shared_threads -= 1  # these old tasks can't expect to get its thread
             elif claim.is_old:
                 use.running_old_tasks += 1
         return use
@@ -125,7 +128,7 @@ class OldTaskQuota:
 
     def count_time(self, seconds: float, *, is_old: bool) -> None:
         """Count the time for which an attempt has had a thread."""
-        if not is_old:
+        if not is_old:  # an urgent task adds to the debt, and an old task repays it
             self._owed_seconds += seconds / URGENT_PER_OLD
             return
         # Old tasks can't repay more than they are owed. Urgent tasks that are still running have

@@ -59,13 +59,15 @@ class ReadAhead:
 
         There are none unless the copies are running low.
         """
-        if all(map(self._rules.needs_free_thread, claimed)):  # the next tasks probably do too
+        # The claimed tasks couldn't be prefetched, so the next tasks probably can't either.
+        if all(map(self._rules.needs_free_thread, claimed)):
             return []
         first = self._order.first()
         if self._is_reading or first is None or not self._is_worth_a_copy(first):
             return []
-        if self._uses_until_read > 0 and self._copy_of(first):
+        if self._uses_until_read > 0 and self._copy_of(first):  # enough copies are left
             return []
+        # Keep the copies of the upcoming batches, read those that have none, and drop the rest.
         most = MAX_COPIES_PER_THREAD * self._load.threads
         count = min(self._estimates.prefetch_count(first.kind), most)
         upcoming = {each.entry.key: each for each in (first, *self._queue.upcoming(count))}

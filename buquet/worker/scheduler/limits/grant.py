@@ -55,7 +55,7 @@ class Grant:
 
     def spare_slots(self, now: float, ending_count: int = 0) -> float:
         """Return how many more claims the slots allow, once `ending_count` claims have ended."""
-        if self.concurrency is None:
+        if self.concurrency is None:  # the limit has only a rate, or is still unknown
             return math.inf if self.spacing else 0
         is_confirmed = now < self.confirmed_at + SLOT_CONFIRM_SECONDS
         return self.slots - self.used_slots + ending_count if is_confirmed else 0
@@ -70,9 +70,9 @@ class Grant:
 
     def is_worth_a_request(self, now: float) -> bool:
         """Return whether asking the store now might gain the slot or start that a task lacks."""
-        if self.is_busy or now < self.ask_for_starts_at:
+        if self.is_busy or now < self.ask_for_starts_at:  # a request is under way, or has to wait
             return False
-        if self.spare_slots(now) > 0:
+        if self.spare_slots(now) > 0:  # only a start can be missing
             return self.lacks_starts(now)
         return self._might_gain_slot(now)
 
@@ -90,5 +90,6 @@ class Grant:
     @property
     def has_unused_slots_or_starts(self) -> bool:
         """Whether the worker has anything to give back, including its place in the line."""
-        has_slots = self.is_queued_for_slot or (self.stored_slots or 0) > self.used_slots
-        return has_slots or (bool(self.starts) and self.spacing > RATE_RESERVATION_SECONDS)
+        has_unused_slots = (self.stored_slots or 0) > self.used_slots
+        has_returnable_start = bool(self.starts) and self.spacing > RATE_RESERVATION_SECONDS
+        return self.is_queued_for_slot or has_unused_slots or has_returnable_start

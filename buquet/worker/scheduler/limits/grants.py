@@ -100,16 +100,16 @@ class Grants:
         batches of the key, and each will need room for a task before this one gets any.
         """
         closed_verdict = self._closed_keys.get(key)
-        if closed_verdict and now < closed_verdict.until:
+        if closed_verdict and now < closed_verdict.until:  # the key is known to have no room
             return closed_verdict
         grant = self._grants.get(key)
-        if grant is None:
+        if grant is None:  # an unread limit is assumed to have room
             return MayStartVerdict()
         reached_starts = bisect_right(grant.starts, now)
         starts = reached_starts - grant.count_stale_starts(now) if grant.spacing else math.inf
         room = max(min(grant.spare_slots(now, ending_count), starts), 0)
         requestable_room = 1 if grant.is_worth_a_request(now) else 0
-        if room + requestable_room > read_count:
+        if room + requestable_room > read_count:  # the reads leave room for this task
             return MayStartVerdict(room=max(room - read_count, 0))
         # A task needs both a start and a slot, so a wait for the next start or request comes first.
         # If `slot_at` is infinite, it waits for one of this worker's tasks or requests to end.
@@ -145,11 +145,11 @@ class Grants:
     def end(self, key: str, count: int, now: float, refund: Sequence[float] = ()) -> None:
         """Free the slots of `count` claims. `refund` holds any starts that went unused."""
         grant = self._grants[key]
-        if grant.used_slots >= grant.slots:
+        if grant.used_slots >= grant.slots:  # no slot was idle until now
             grant.idle_since = now
         grant.used_slots -= count
         grant.starts = sorted([*refund, *grant.starts])
-        if refund:
+        if refund:  # the key has room again
             self._closed_keys.pop(key, None)
 
     def note_start_used(self, key: str, start: float, now: float) -> None:
@@ -159,7 +159,8 @@ class Grants:
         saves reading the limit.
         """
         grant = self._grants[key]
-        if grant.starts or grant.is_busy or len(self._closed_keys) >= MAX_REMEMBERED_FULL_LIMITS:
+        may_have_more_starts = grant.starts or grant.is_busy
+        if may_have_more_starts or len(self._closed_keys) >= MAX_REMEMBERED_FULL_LIMITS:
             return
         ask_at = start + grant.spacing - RATE_RESERVATION_SECONDS
         self._close(key, WaitReason.SHARED_RATE, ask_at, now)
@@ -191,7 +192,7 @@ class Grants:
     def begin_release(self, key: str) -> bool:
         """Begin to give back unused slots and starts. Return False if none are left."""
         grant = self._grants[key]
-        if grant.starts and grant.spacing > RATE_RESERVATION_SECONDS:
+        if grant.starts and grant.spacing > RATE_RESERVATION_SECONDS:  # worth giving back
             grant.unused_start = grant.starts[-1]
         # Claims may have used them while the request waited.
         grant.is_busy = grant.has_unused_slots_or_starts
@@ -226,24 +227,18 @@ class Grants:
             return self._give_back(grant, record, now)
         allowed_slots = record.slots_allowed_for(self._worker_id, grant.concurrency or 0)
         grant.slots = min(grant.slots, allowed_slots)
-        if grant.concurrency and allowed_slots <= grant.used_slots:
+        if grant.concurrency and allowed_slots <= grant.used_slots:  # no slot is free
             return self._wait_for_slot(request, record, chance, now)
         grant.slots_refused_since = math.inf
         next_start = record.last_start + grant.spacing
         if grant.lacks_starts(now) and next_start > now + RATE_RESERVATION_SECONDS:
-            # The random offset keeps workers from all asking at the same moment.
-            ask_at = next_start - RATE_RESERVATION_SECONDS * (1 - chance * 0.75)
-            if grant.starts:  # a lapsed start is about to be given back
-                ask_at = min(ask_at, now + RATE_RESERVATION_SECONDS)
-            if now < record.last_start + REREAD_PAUSE_SECONDS:  # that start may yet be given back
-                ask_at = min(ask_at, now + REREAD_PAUSE_SECONDS)
-            grant.ask_for_starts_at = ask_at
-            self._close(request.key, WaitReason.SHARED_RATE, ask_at, now)
+            self._wait_for_start(request.key, record, chance, now)
             return None
-        if not request.tasks:
+        if not request.tasks:  # the request only checks for room
             return None
         slots = min(max(grant.used_slots + demand.startable_tasks, grant.slots), allowed_slots)
         starts = self._starts_to_reserve(grant, next_start, demand, slots, now)
+        # The record already gives this worker all that it needs, so the read confirms its slots.
         if not starts and slots == grant.stored_slots and grant.is_stored_count_certain:
             grant.slots = slots
             grant.confirmed_at = grant.idle_since = now
@@ -258,29 +253,50 @@ class Grants:
         )
         return self._write(grant, record, slots or None, now, starts)
 
+    def _wait_for_start(self, key: str, record: LimitRecord, chance: float, now: float) -> None:
+        """Plan when to read a limit again whose next start is too far off to reserve."""
+        grant = self._grants[key]
+        next_start = record.last_start + grant.spacing
+        # The random offset keeps workers from all asking at the same moment.
+        ask_at = next_start - RATE_RESERVATION_SECONDS * (1 - chance * 0.75)
+        if grant.starts:  # a lapsed start is about to be given back
+            ask_at = min(ask_at, now + RATE_RESERVATION_SECONDS)
+        if now < record.last_start + REREAD_PAUSE_SECONDS:  # that start may yet be given back
+            ask_at = min(ask_at, now + REREAD_PAUSE_SECONDS)
+        grant.ask_for_starts_at = ask_at
+        self._close(key, WaitReason.SHARED_RATE, ask_at, now)
+
     def _wait_for_slot(
         self, request: LimitRequest, record: LimitRecord, chance: float, now: float
     ) -> LimitWrite | None:
-        """Plan when to read a limit again that has no free slot.
-
-        After a long wait, return a write that queues this worker for a slot, if the slot's holder
-        does not serve the task's type. Otherwise return None.
-        """
+        """Plan when to read a limit again that has no free slot. Return any write to make now."""
         grant = self._grants[request.key]
         read_times = self._next_read_times
         del read_times[: bisect_right(read_times, now)]
         grant.slots_refused_since = min(grant.slots_refused_since, now)
+        # Too many full keys are waiting for a read, so this key's read goes behind theirs.
         if len(read_times) >= MAX_LIMIT_READS_PER_POLL and grant.stored_slots is None:
             polls_ahead = len(read_times) / MAX_LIMIT_READS_PER_POLL
             grant.ask_for_slots_at = now + polls_ahead * self._poll_max
             self._close(request.key, WaitReason.SHARED_CONCURRENCY, grant.ask_for_slots_at, now)
             insort(read_times, grant.ask_for_slots_at)
             return None
+        # The pause grows with the wait. It stays short on SQLite, and for a worker that is in line.
         is_patient = self._is_remote and not grant.is_queued_for_slot
         max_pause = self._poll_max * (0.8 if is_patient else 0.1)
         pause = max((now - grant.slots_refused_since) / 2, self._idle_slot_seconds / 4)
         grant.ask_for_slots_at = now + min(pause, max_pause) * (1 - chance / 4)
         insort(read_times, grant.ask_for_slots_at)
+        return self._queue_for_slot(request, record, now)
+
+    def _queue_for_slot(
+        self, request: LimitRequest, record: LimitRecord, now: float
+    ) -> LimitWrite | None:
+        """Return a write that puts this worker in line for a slot, or None if there is no need.
+
+        That is needed after a long wait for a holder that can't run the waiting task itself.
+        """
+        grant = self._grants[request.key]
         holder = next((each.worker_id for each in record.holders if each.slots), None)
         is_overdue = now > grant.slots_refused_since + SLOT_CONFIRM_SECONDS
         if is_overdue and holder and grant.stored_slots is None:
@@ -288,7 +304,7 @@ class Grants:
             if holder_record is None:
                 self._roster.note_unknown_worker()
             elif type_of_kind(request.kind) not in holder_record.task_types:
-                return self._write(grant, record, 0, now)
+                return self._write(grant, record, slots=0, now=now)
         return None
 
     def _starts_to_reserve(
@@ -310,7 +326,7 @@ class Grants:
         # Each round of its threads falls this much further behind the reserved times.
         lag_per_round = demand.seconds + 4 * self._write_seconds - threads * grant.spacing
         usable_starts = min(demand.tasks, RATE_RESERVATION_SECONDS / grant.spacing, 1000)
-        if lag_per_round > 0:
+        if lag_per_round > 0:  # stop before the lag uses up half of a start's validity
             rounds = RESERVED_START_VALID_SECONDS / 2 // lag_per_round
             usable_starts = min(usable_starts, startable_tasks + threads * rounds)
         count = max(int(usable_starts), 1)
@@ -322,9 +338,10 @@ class Grants:
         kept_slots = 0
         if is_holder:
             kept_slots = min(max(grant.used_slots, grant.slots), grant.stored_slots or 0)
+        # A start can be given back only if no other worker has written the record since.
         if grant.unused_start and record.write == grant.write_id:
             record = evolve(record, last_start=grant.unused_start - grant.spacing)
-        elif not is_holder:
+        elif not is_holder:  # nor are there any slots to give back
             grant.stored_slots = None
             return None
         return self._write(grant, record, kept_slots or None, now)
@@ -355,6 +372,7 @@ class Grants:
         grant.is_stored_count_certain = write.lease_lapse_count == self.lease_lapse_count
         if write.starts:
             grant.starts = list(write.starts)
+        # If the lease has lapsed during the write, peers may have taken its slots.
         if grant.is_stored_count_certain and request.tasks:
             grant.slots = write.slots or 0
             grant.confirmed_at = grant.idle_since = now
@@ -378,7 +396,7 @@ class Grants:
 
     def release_idle_slots(self, now: float, *, at_once: bool) -> list[LimitRequest]:
         """Return the requests that give back unused slots and starts, and forget unused keys."""
-        if now >= self._purge_at:
+        if now >= self._purge_at:  # once a minute, forget the keys whose wait is over
             verdicts = self._closed_keys.items()
             self._closed_keys = {key: verdict for key, verdict in verdicts if verdict.until > now}
             self._purge_at = now + 60
@@ -406,20 +424,20 @@ class Grants:
                 continue
             is_in_line = grant.is_queued_for_slot and grant.is_stored_count_certain
             if grant.has_unused_slots_or_starts and not is_in_line:
+                # Keep them for a moment, in case another task comes.
                 last_start = grant.starts[-1] + RESERVED_START_VALID_SECONDS if grant.starts else 0
                 times[key] = max(grant.idle_since + max(kept_for, self._write_seconds), last_start)
-            elif grant.used_slots:
+            elif grant.used_slots:  # tasks are still running under the key
                 times[key] = math.inf
             elif not is_in_line and key in self._closed_keys and now < self._closed_keys[key].until:
-                times[key] = now
-            else:
+                times[key] = now  # `_closed_keys` remembers its wait, so it needs no tracking
+            else:  # keep tracking the key until a while after its next request is due
                 last_need = max(
                     grant.seen_at,
                     grant.ask_for_slots_at,
                     grant.ask_for_starts_at,
                     *grant.starts[-1:],
                 )
-                times[key] = last_need + (
-                    self._poll_max if grant.ask_for_slots_at else RATE_RESERVATION_SECONDS
-                )
+                margin = self._poll_max if grant.ask_for_slots_at else RATE_RESERVATION_SECONDS
+                times[key] = last_need + margin
         return times

@@ -107,7 +107,7 @@ class Congestion:
             return
         latency = median(self._recent_claims)
         self._update_baseline(latency)
-        if min(seconds, latency) > self.slow_seconds():
+        if min(seconds, latency) > self.slow_seconds():  # this claim is slow, and so are most
             if not self.is_overloaded:
                 self._first_slow_at = self._load.now
             self._last_slow_at = self._load.now
@@ -143,7 +143,7 @@ class Congestion:
         for seconds in durations:
             self._adjust_window(seconds)
         are_claims_slow = self._seconds_since(self._last_slow_at) < EXPIRY_PAUSE_SECONDS
-        if are_claims_slow and self.expiry_window() == 1:
+        if are_claims_slow and self.expiry_window() == 1:  # even one expiry at a time is too much
             self._expiry_paused_at = self._load.now
 
     def take_warning(self) -> float | None:
