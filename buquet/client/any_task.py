@@ -4,18 +4,22 @@ Only this module imports `client/celery`, and that code loads only once a call n
 """
 
 import math
-from collections.abc import Mapping, Sequence
+import re
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import cache, partial
+from itertools import compress
 from typing import Any
 
 from attrs import evolve
 
 from buquet.client.change.update import BulkChange
 from buquet.client.query.inspector import Inspector
-from buquet.core.calls import NOTE_TYPE, is_celery_call, shown_input
+from buquet.core.calls import NOTE_TYPE, TRIGGER_PREFIX, is_celery_call, shown_input
 from buquet.core.model import Task, without_unread_payloads
 from buquet.core.records import Progress
-from buquet.errors import BuquetError, InvalidOptions, TaskNotFound
+from buquet.errors import BuquetError, DamagedObject, InvalidOptions, TaskNotFound
 from buquet.ledger.ledger import Ledger
 lazy from buquet.client.celery import calls, cancel, canvas, describing, states
 lazy from buquet.client.celery.lookup import Call, CeleryLookup, Group, summary
@@ -23,8 +27,12 @@ lazy from buquet.client.change.actions import action_named
 lazy from buquet.client.change.replay import Replay
 lazy from buquet.client.query.describer import Describer
 lazy from buquet.client.query.description import Badge, Description
-lazy from buquet.core import texts
+lazy from buquet.client.query.read_ahead import read_each
+lazy from buquet.client.submit.unique import celery_batch_id
+lazy from buquet.core import keys, texts
 lazy from buquet.core.backlog import is_retrying
+
+_ID_IN_LOG = re.compile(r"\w\[([^][\s]+)]")
 
 type Calls = Call | Group
 """What an id from Celery stands for. It may have no task of its own."""
@@ -43,16 +51,46 @@ def resolve(
     Also return whether a search ran out of requests. For `may_guess`, see `Inspector.resolve_id`.
     """
     has_batch = cache(lambda batch_id: inspector.readable_batch(batch_id) is not None)
-    foreign = [text for text in dict.fromkeys(typed) if inspector.may_be_foreign(text, has_batch)]
+    id_by_text = {text: _without_name(text, has_batch) for text in typed}
+    ids = dict.fromkeys(id_by_text.values())
+    foreign = [each for each in ids if inspector.may_be_foreign(each, has_batch)]
     lookup = CeleryLookup(inspector, most_requests, most_parts) if foreign else None
     found: dict[str, str | Calls | BuquetError] = dict(lookup.find(foreign) if lookup else {})
-    for text in typed:
+    for each in ids:
         try:
-            if text not in found:
-                found[text] = inspector.resolve_id(text, may_guess=may_guess)
+            if each not in found:
+                found[each] = inspector.resolve_id(each, may_guess=may_guess)
         except (TaskNotFound, InvalidOptions) as error:
-            found[text] = error
-    return found, bool(lookup and lookup.is_truncated)
+            found[each] = error
+    found |= _triggered_calls(inspector, found)
+    by_text = {text: found[each] for text, each in id_by_text.items()}
+    return by_text, bool(lookup and lookup.is_truncated)
+
+
+def _without_name(text: str, has_batch: Callable[[str], bool]) -> str:
+    """Return the id in a `name[id]` from Celery's log, unless the app has chosen such an id."""
+    match = _ID_IN_LOG.search(text)
+    return match[1] if match and not has_batch(celery_batch_id(text)) else text
+
+
+def _triggered_calls(inspector: Inspector, found: Mapping[str, object]) -> dict[str, Calls]:
+    """Return the calls of the beat entries whose triggers are among the tasks that were found."""
+
+    def is_trigger_id(task_id: str) -> bool:
+        with suppress(DamagedObject):  # the caller reads the task too, and reports that
+            batch = inspector.batch(task_id)
+            return bool(batch and any(map(is_trigger, batch.tasks)))
+        return False
+
+    id_by_text = {text: each for text, each in found.items() if isinstance(each, str)}
+    batch_sizes = Counter(map(keys.batch_id_of_task, id_by_text.values()))
+    # A trigger is alone in its batch, so it has the batch's id. Other tasks need no read.
+    lone_ids = [task_id for task_id in id_by_text.values() if batch_sizes[task_id] == 1]
+    trigger_ids = list(
+        compress(lone_ids, read_each(inspector.ledger.store, is_trigger_id, lone_ids))
+    )
+    sent = CeleryLookup(inspector).find(trigger_ids) if trigger_ids else {}
+    return {text: sent[task_id] for text, task_id in id_by_text.items() if task_id in sent}
 
 
 def describe(
@@ -90,6 +128,11 @@ def as_json(describer: Describer, task: Task | Calls) -> dict[str, Any]:
 def is_chord(task: Task) -> bool:
     """Return whether a task waits for the parts of a chord, to send its body."""
     return is_celery_call(task.headers) and calls.is_join(task)
+
+
+def is_trigger(task: Task) -> bool:
+    """Return whether a task only sends the call of a triggered beat entry."""
+    return task.task_type.startswith(TRIGGER_PREFIX)
 
 
 def status_label(task: Task) -> str:

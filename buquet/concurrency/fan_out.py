@@ -16,8 +16,12 @@ DEFAULT_THREADS = 8
 """How many items are processed at a time by default."""
 
 current_hook_block: ContextVar[Any] = ContextVar("buquet_hook_block", default=None)
-"""The `events.hooks.HookBlock` of this context. The threads of a fan-out inherit only this and
-`is_caller_in_atomic`: with the caller's whole context, all items would share one store deadline."""
+"""The `events.hooks.HookBlock` of this context. The threads of a fan-out inherit only this,
+`current_author` and `is_caller_in_atomic`: with the caller's whole context, all items would share
+one store deadline."""
+
+current_author: ContextVar[str | None] = ContextVar("buquet_author", default=None)
+"""The user on whose behalf this context changes tasks, in place of the queue's own author."""
 
 
 def act_on_each[T, R](
@@ -44,14 +48,17 @@ def act_on_each[T, R](
     in_flight: deque[tuple[object, Future[R]]] = deque()
     unstarted: deque[Callable[[], None]] = deque()
     failures: list[BaseException] = []
-    hook_block = current_hook_block.get()
-    is_in_atomic = is_in_atomic_block()
+    inherited: dict[ContextVar[Any], object] = {
+        current_hook_block: current_hook_block.get(),
+        current_author: current_author.get(),
+        is_caller_in_atomic: is_in_atomic_block(),
+    }
 
     def guarded(item: T) -> R:
         if failures:
             raise failures[0]
-        current_hook_block.set(hook_block)
-        is_caller_in_atomic.set(is_in_atomic)
+        for variable, value in inherited.items():
+            variable.set(value)
         try:
             return act(item)
         except BaseException as error:

@@ -226,10 +226,9 @@ class ChangeRequest:
         usual = {"ttl": ORIGINAL_TTL} if self._action.makes_copies else {}
         offered = {**usual, **self._deadline, "archive": True, "dependents": self._with_dependents}
         options: Any = {name: offered[name] for name in offered if name in self._action.options}
-        by = self._view.request.viewer.name
         queue = self._view.queue
         with queue.inspector.collecting_expired_ids() as expired_ids:
-            report = queue.change_many(self._name, ids, by=by, **options)
+            report = queue.change_many(self._name, ids, **options)
         if self._name == "expire":  # these tasks are the result, not a side effect
             expired_ids.difference_update(ids)
         self._expired_count += len(expired_ids)

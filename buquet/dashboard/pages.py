@@ -9,6 +9,7 @@ from attrs import evolve
 
 from buquet import errors
 from buquet.client.queue import Queue
+from buquet.concurrency.fan_out import current_author
 from buquet.core.times import rfc3339
 from buquet.dashboard.changes import ChangeRequest
 from buquet.dashboard.markup import Markup, markup, tag
@@ -166,6 +167,7 @@ def _handle_form(view: View, parts: Sequence[str], form: Parameters) -> Page | R
         return error_page("You have read-only access.", HTTPStatus.FORBIDDEN)
     fields = {name: form[name] for name in LOGGED_FORM_FIELDS if name in form}
     logger.info("%r sent the form %r of %s: %r", view.request.viewer.name, parts, view.name, fields)
+    author = current_author.set(view.request.viewer.name)
     try:
         match parts:
             case ["change"]:
@@ -175,6 +177,7 @@ def _handle_form(view: View, parts: Sequence[str], form: Parameters) -> Page | R
             case ["schedules"]:
                 return change_schedule(view, form)
     finally:
+        current_author.reset(author)
         view.snapshots.invalidate()
     return _NOT_FOUND
 

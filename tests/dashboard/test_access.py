@@ -204,3 +204,25 @@ def test_form_body_is_read_only_up_to_size_limit(browser: Browser, queue: Queue)
 
     assert answer.status == 400
     assert queue.get(task.id).status == "pending"
+
+
+def test_whatever_a_viewer_causes_names_the_viewer(queue):
+    browser = Browser(Dashboard(queue, viewer=lambda _: Viewer("eve")))
+    originals = [
+        queue.cancel(queue.submit(name, order_key=key).id)
+        for name, key in (("a", None), ("b", None), ("c", "7"))
+    ]
+    queue.schedules.save("tick", "report", every=60)
+    before = {task.id: task.version for task in queue.list()}
+
+    browser.post("/queue/change", [("do", "resubmit"), *(("id", each.id) for each in originals)])
+    for do in ("trigger", "disable"):
+        browser.post("/queue/schedules", [("name", "tick"), ("do", do)])
+
+    changes = [each for task in queue.list() for each in task.history[before.get(task.id, 0) :]]
+    assert {(each.event, each.by) for each in changes} == {
+        ("created", "eve"),
+        ("archived", "eve"),
+        ("cancelled", "eve"),
+    }
+    assert queue.submit("mail").history[0].by == "ann@web-1"

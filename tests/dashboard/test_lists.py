@@ -399,3 +399,15 @@ def test_continue_keeps_the_deadline_and_does_the_rest(browser, queue, monkeypat
     browser.post("/queue/change", fields(first))
 
     assert sorted(task.input for task in queue.list("pending") if task.expires_at) == [1, 2, 3]
+
+
+def test_last_run_stays_when_a_schedule_changes(browser, queue, clock):
+    queue.schedules.save("tick", "report", every=60)
+    clock.advance(70)
+    run = queue.inspector.last_run(queue.schedules.get("tick"), queue.now())
+
+    for change in (queue.schedules.disable, queue.schedules.enable):
+        change("tick")
+        assert run.id in browser.open("/queue/schedules").html
+    queue.schedules.save("tick", "report", cron="0 3 * * *")
+    assert run.id in browser.open("/queue/schedules").html

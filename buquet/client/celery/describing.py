@@ -96,6 +96,10 @@ def _with_chord(described: Description, join: Task, chord: Group) -> Description
         fields["continued"] = _task_line(latest)
     elif join.cancel_requested and join.outcome in (None, TaskStatus.COMPLETED):
         notices.append("The cancel may have come too late to stop the chord's body.")
+    elif join.status is TaskStatus.FAILED and chord.status is TaskStatus.COMPLETED:
+        notices.append("All its parts have completed. Replay this chord to send its body.")
+    elif join.status is TaskStatus.FAILED:
+        notices.append("To repair this chord, replay its failed parts, and then the chord.")
     # The join's own traceback and dependencies only show how buquet waits for the parts.
     error = None if join.last_error is None else Failure(join.last_error)
     sections = {**described.sections, "last_error": error, "dependencies": None}

@@ -17,6 +17,7 @@ from buquet.client.celery.states import State
 from buquet.client.query.inspector import Inspector
 from buquet.client.query.read_ahead import read_each
 from buquet.client.query.selection import Selection
+from buquet.core.calls import TRIGGER_PREFIX
 from buquet.core.model import Task, TaskStatus, without_unread_payloads
 from buquet.errors import DamagedObject
 from buquet.ledger.ledger import Ledger
@@ -62,8 +63,9 @@ class Call:
 
     @property
     def own_task(self) -> Task | None:
-        """The task that stands for the id: that of the call, or the join of a chord."""
-        return self.task or (self.sender if self.is_open_chord else None)
+        """The task that stands for the id: that of the call, a chord's join, or a beat trigger."""
+        is_triggered = self.sender is not None and self.sender.id == self.id
+        return self.task or (self.sender if self.is_open_chord or is_triggered else None)
 
     @property
     def status(self) -> TaskStatus | None:
@@ -233,6 +235,12 @@ class CeleryLookup:
 
     def _read_directly(self, celery_id: str) -> Call | Group | None:
         record = ids.read(self._ledger, celery_id)
+        if (trigger := record.task) and trigger.task_type.startswith(TRIGGER_PREFIX):
+            if not trigger.status.is_final:
+                return Call(id=celery_id, sender=trigger)
+            if isinstance(trigger.output, str):  # the entry has its own id
+                celery_id = trigger.output
+                record = ids.read(self._ledger, celery_id)
         if record.task and is_join(record.task):
             return Call(id=celery_id, task=ids.latest_join(self._ledger, record.task))
         if saved := as_list(unpacked(record.note.get("group")).get("results")):

@@ -30,6 +30,7 @@ from buquet.ledger.ledger import Ledger
 from buquet.ledger.reader import Loaded
 from buquet.ledger.schedule_records import SavedSchedule, ScheduleRecords
 from buquet.store import Listed
+lazy from buquet.client.query.runs import last_run
 lazy from buquet.core import downtime
 lazy from buquet.core.defaults import has_types
 
@@ -167,6 +168,8 @@ class Planner:
         """
         old = saved.schedule if saved else None
         new = self._as_unplanned_version(new, old, now)
+        if old and (run := last_run(self._ledger, old, now)):  # the new version has other run ids
+            new = evolve(new, triggered_id=run.id)
         if old is not None:
             if new.is_active and new.catch_up is not CatchUp.ALL:
                 self._skip_missed_runs(old, now)

@@ -12,6 +12,7 @@ from buquet.clock import EPOCH
 from buquet.contrib.celery import routing
 from buquet.contrib.celery.encoding import valid_name
 from buquet.core.beat import BeatState
+from buquet.core.calls import TRIGGER_PREFIX
 from buquet.core.schedule import Schedule
 from buquet.core.times import format_duration
 
@@ -50,7 +51,7 @@ def as_periodic(entry: Any) -> Periodic:
     # With the highest priority, a triggered call doesn't wait behind its queue's backlog twice.
     options: Any = {**_NO_DUE_TIMES, "priority": 100}
     beat = BeatState(task_name=valid_name(str(entry.task)), rhythm=_rhythm(entry.schedule))
-    task_type = f"celery.beat:{queue_of(entry)}"
+    task_type = TRIGGER_PREFIX + queue_of(entry)
     return Periodic(schedule_name(entry), task_type, entry.name, options, beat=beat)
 
 

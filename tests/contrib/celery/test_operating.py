@@ -455,9 +455,13 @@ def test_failed_chord_is_a_failed_task_that_can_be_replayed(app_in_file, cli):
     assert "badge completed" not in open_page(app.queue, f"/tasks?type={CHORD_JOIN}").html
 
     stock.append(2)
-    for celery_id in (result.parent.id, result.id):
-        assert cli("replay", celery_id).exit_code == 0
-        app.worker.drain()
+    assert "replay its failed parts" in page.text
+    assert cli("replay", result.parent.id).exit_code == 0
+    app.worker.drain()
+    assert "Replay this chord" in page_of(app, result.id).text
+    assert "Replay this chord" in cli("status", result.id).stderr
+    assert cli("replay", result.id).exit_code == 0
+    app.worker.drain()
     assert app.AsyncResult(result.id).get(timeout=0) == 3
     assert "Body of completed chord(2 parts)" in page_of(app, result.id).text
 
@@ -609,6 +613,74 @@ def test_last_run_of_a_triggered_entry_is_its_call(make_app):
 
     [call] = app.queue.list("failed")
     assert call.id in open_page(queue_without_app(app), "/schedules").html
+
+
+@pytest.mark.parametrize("options", [{}, {"task_id": "the-night"}])
+def test_id_of_a_triggered_entry_leads_to_its_call(make_app, sqlite_queue, cli, options):
+    entry = {"task": "fail", "schedule": 86400, "options": options}
+    app = make_app(sqlite_queue, beat_schedule={"nightly": entry})
+    declare_tasks(app)
+    app.worker.run(burst=True)
+    trigger = app.queue.schedules.trigger("nightly")
+    assert "status: pending" in cli("status", trigger.id).stdout
+
+    app.worker.drain()
+
+    [call] = app.queue.list("failed")
+    assert open_page(app.queue, f"/tasks/{trigger.id}").url == f"/queue/tasks/{call.id}"
+    assert page_of(app, trigger.id).url == f"/queue/tasks/{call.id}"
+    assert call.id in open_page(app.queue, "/schedules").html
+    assert cli("status", trigger.id[:8]).stdout.startswith(f"id: {call.id}")
+    assert cli("wait", trigger.id).exit_code == 1
+    assert cli("replay", trigger.id).stdout.startswith(call.id)
+
+
+def test_wait_follows_a_triggered_entry_that_has_not_been_sent(
+    make_app, sqlite_queue, cli, monkeypatch
+):
+    app = make_app(sqlite_queue, beat_schedule={"nightly": {"task": "fail", "schedule": 86400}})
+    declare_tasks(app)
+    app.worker.run(burst=True)
+    wait = Queue.wait
+
+    def work_and_wait(*args, **options):
+        app.worker.drain()
+        return wait(*args, **options)
+
+    monkeypatch.setattr(Queue, "wait", work_and_wait)
+
+    assert "out of stock" in cli("wait", app.queue.schedules.trigger("nightly").id).stdout
+
+
+@pytest.mark.parametrize("typed", ["report[{}]", "Task shop.report[{}] received"])
+def test_id_can_be_pasted_from_celerys_log(app_in_file, cli, typed):
+    result = declare_report(app_in_file).delay(30)
+
+    assert "call: report(30)" in cli("status", typed.format(result.id)).stdout
+    assert "Call report(30)" in page_of(app_in_file, typed.format(result.id)).text
+
+
+@pytest.mark.parametrize(
+    ("how", "shown"),
+    [
+        ("replace", "echo(…)"),
+        ("other retry", "login(…)"),
+        ("retry", "login('ann', '***')"),
+    ],
+)
+def test_only_the_same_call_shows_an_earlier_argsrepr(app_in_file, cli, how, shown):
+    tasks = declare_tasks(app_in_file)
+
+    @declare(app_in_file, "login", bind=True)
+    def login(self, user, password):
+        if how == "replace":
+            raise self.replace(tasks.echo.s(password).set(countdown=60))
+        raise self.retry(args=["bob" if how == "other retry" else user, password], countdown=60)
+
+    result = login.apply_async(("ann", "hunter2"), argsrepr="('ann', '***')")
+    app_in_file.worker.drain()
+
+    assert f"call: {shown}\n" in cli("status", result.id).stdout
 
 
 @pytest.mark.heavy
