@@ -1,6 +1,6 @@
 """The pages that change tasks: a single task at once, or several after a confirmation."""
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
 from itertools import chain, islice
 from typing import Any
@@ -13,14 +13,22 @@ from buquet.client.change.update import ChangeReport, expired_notice
 from buquet.client.query.selection import Selection
 from buquet.core import texts
 from buquet.core.model import Task, TaskStatus
-from buquet.core.times import parse_duration, rfc3339
+from buquet.core.times import later, parse_duration, rfc3339
 from buquet.core.transitions import copy_id_of
 from buquet.dashboard import filters, widgets
 from buquet.dashboard.counted import Counted, read_tasks
 from buquet.dashboard.markup import Markup, markup, tag
-from buquet.dashboard.page import Page, Parameters, Redirect, first_value
-from buquet.dashboard.widgets import View, action_label, button, hidden_field, short_id, warning
-from buquet.errors import BuquetError, InvalidOptions, StoreError
+from buquet.dashboard.page import Page, Parameters, Redirect, blaming, first_value
+from buquet.dashboard.widgets import (
+    View,
+    action_label,
+    button,
+    error_text,
+    hidden_field,
+    short_id,
+    warning,
+)
+from buquet.errors import BuquetError, InvalidOptions, StoreError, TaskError
 
 TASKS_PER_CHUNK = 250
 """How many tasks are changed between two checks of `MAX_BULK_CHANGE_SECONDS`."""
@@ -42,6 +50,7 @@ ARCHIVE_NOTE = (
 )
 
 MAX_ERRORS_SHOWN = MAX_TASKS_COUNTED
+MAX_LINKS_SHOWN = 50
 
 
 class ChangeRequest:
@@ -61,94 +70,143 @@ class ChangeRequest:
         """When the confirmation page was shown."""
         self._ttl = first_value(form, "ttl").strip()
         """The new deadline for replayed or resubmitted tasks, as typed."""
-        self._deadline = _parse_ttl_option(self._ttl)
         self._with_dependents = "dependents" in form
         is_all = form.get("which") == ["all"]
         self._ids = None if is_all else tuple(dict.fromkeys(form.get("id", ())))
         """The tasks that were selected; None for all that match the filters."""
         if self._ids == ():
-            raise InvalidOptions("No tasks are selected. Go back, and select some.")
+            raise InvalidOptions("No tasks are selected. Tick some, or choose all that match.")
         self._is_from_task_page = "which" not in form
         self._counted = Counted.parse(first_value(form, "counted"))
         self._has_uncounted = is_all and "all_counted" not in form
         """Whether there may be more matches than the confirmation page has counted."""
         self._expired_count = 0
         """How many overdue tasks the change has expired as a side effect."""
-        self._ordered_count = 0
-        """How many tasks a replay leaves out, since they have an order key."""
         self._selection = self._build_selection(now)
 
     def _build_selection(self, now: datetime) -> Selection:
         view = self._view
         action = self._action
         selection = filters.selection(view, self._filters, self._asked_at, action.default_statuses)
+        if selection.retrying and TaskStatus.RUNNING in action.statuses:
+            # A task that is in the middle of a retry would otherwise go on retrying.
+            return evolve(selection, statuses=frozenset(action.statuses))
         return evolve(selection, due_after=now) if action.selects_only_not_yet_due else selection
 
     def confirmation(self) -> Page:
         """Return the page that asks to confirm the change."""
-        number = self._count()
-        back = self._view.link_to_list("Back", **self._filters)
-        if number == texts.count(0, "task"):
+        found = self._find()
+        counted, left_out = self._count(found)
+        choices = [(counted, "")]
+        notices = [self._selection.notice, self._copies_notice(found, counted)]
+        if overdue := self._overdue(found.values()):
+            with_deadline, left_out = self._count(found, ttl=timedelta(days=1))
+            if len(with_deadline.versions) > len(counted.versions):
+                choices.append((with_deadline, "with a new deadline"))
+                notices.append(_overdue_text(len(overdue)))
+        choices = [choice for choice in choices if choice[0].versions or self._has_uncounted]
+        described = self._describe_selection(choices[-1][0] if choices else counted)
+        details = markup(map(warning, notices), described, self._left_out_list(left_out))
+        back = tag.p(self._view.link_to_list("Back", **self._filters))
+        if not choices:
             title = f"No tasks to {action_label(self._name).lower()}"
-            late = self._view.queue.inspector.count_late(self._selection)
-            late_warning = widgets.late_tasks_warning(late)
-            return Page(title=title, body=markup(late_warning, self._describe_tasks(), tag.p(back)))
-        verb, _, adverb = action_label(self._name).partition(" ")
-        label = f"{verb} {number} {adverb}".strip()
-        form = self._view.form(
-            self._hidden_fields(self._ids),
-            deadline_field() if self._action.accepts_new_deadline else None,
-            replay_dependents_checkbox() if "dependents" in self._action.options else None,
-            button(label, name="do", value=self._name, class_="sure"),
-            back,
-            to="change",
-        )
+            late = widgets.late_tasks_warning(
+                self._view.queue.inspector.count_late(self._selection)
+            )
+            return Page(title=title, body=markup(late, details, back))
+        forms = [self._form(*choice, is_last=choice is choices[-1]) for choice in choices]
         archive_note = tag.p(ARCHIVE_NOTE) if self._action.makes_copies else None
-        body = markup(tag.p(self._action.meaning), archive_note, self._describe_tasks(), form)
-        return Page(title=f"{label}?", body=body)
+        body = markup(tag.p(self._action.meaning), archive_note, details, forms, back)
+        return Page(title=f"{self._label(*choices[0])}?", body=body)
 
-    def _count(self) -> str:
-        """Note the tasks to change. Return their number, or a lower bound if there are many."""
-        if self._ids:
-            found = list(read_tasks(self._view.queue, self._ids))
-            self._counted = Counted.of(filter(self._takes, found))
-            left_out = {task.id for task in found}.difference(self._counted.versions)
-            self._ids = tuple(each for each in self._ids if each not in left_out)
-            return texts.count(len(self._ids), "task")
-        search = self._view.queue.inspector.tasks(self._selection, MAX_REQUESTS_FOR_COUNT)
-        self._counted = Counted.of(filter(self._takes, islice(search, MAX_TASKS_COUNTED)))
-        number = len(self._counted.versions)
-        self._has_uncounted = (
-            number + self._ordered_count == MAX_TASKS_COUNTED or search.is_truncated
+    def _label(self, counted: Counted, ending: str) -> str:
+        verb, _, adverb = action_label(self._name).partition(" ")
+        size = len(counted.versions)
+        number = f"{size:,} tasks or more" if self._has_uncounted else texts.count(size, "task")
+        return f"{verb} {number} {adverb or ending}".strip()
+
+    def _form(self, counted: Counted, ending: str, *, is_last: bool) -> Markup | None:
+        view = self._view
+        return view.form(
+            self._hidden_fields(self._ids and tuple(counted.versions), counted.as_text()),
+            deadline_field(view) if is_last and self._action.accepts_new_deadline else None,
+            replay_dependents_checkbox(view) if "dependents" in self._action.options else None,
+            button(self._label(counted, ending), name="do", value=self._name, class_="sure"),
         )
-        return f"{number:,} tasks or more" if self._has_uncounted else texts.count(number, "task")
 
-    def _takes(self, task: Task) -> bool:
-        """Return False for an ordered task in a replay, which would refuse it, and count it."""
-        if self._name == "replay" and task.order_key:
-            self._ordered_count += 1
-            return False
-        return True
+    def _find(self) -> dict[str, Task]:
+        """Read the selected tasks, or the first matches, by id."""
+        if self._ids:
+            return {task.id: task for task in read_tasks(self._view.queue, self._ids)}
+        search = self._view.queue.inspector.tasks(self._selection, MAX_REQUESTS_FOR_COUNT)
+        found = {task.id: task for task in islice(search, MAX_TASKS_COUNTED)}
+        self._has_uncounted = len(found) == MAX_TASKS_COUNTED or search.is_truncated
+        return found
 
-    def _describe_tasks(self) -> Markup:
-        ordered = texts.count(self._ordered_count, "task has", "tasks have")
-        text = f"{ordered} an order key, and can't be replayed. Use Resubmit for those."
-        return markup(warning(text) if self._ordered_count else None, self._describe_selection())
+    def _count(self, found: Mapping[str, Task], **options: Any) -> tuple[Counted, dict[str, str]]:
+        """Return the tasks that a dry run changes, and why each of the others is left out."""
+        ids = self._ids or tuple(found)
+        report = self._view.queue.change_many(self._name, ids, dry_run=True, **options)
+        left_out = {}
+        for task_id, error in report.errors.items():
+            if not isinstance(error, TaskError):
+                raise error
+            left_out[task_id] = error_text(error).replace(f"Task {task_id!r}", "It")
+        for task in report.changed:
+            old = found.get(task.id)
+            if old and old.version == task.version and not self._action.makes_copies:
+                left_out[task.id] = f"It is already {_state_in_words(task)}."
+        return Counted.of(task for task in found.values() if task.id not in left_out), left_out
 
-    def _describe_selection(self) -> Markup | None:
+    def _overdue(self, tasks: Iterable[Task]) -> list[Task]:
+        """Return the tasks that a replay refuses unless they get a new deadline."""
+        now = self._view.queue.now()
+        return [
+            task
+            for task in tasks
+            if self._name == "replay"
+            and task.status in self._action.statuses
+            and not (task.order_key or task.is_input_forgotten)
+            and task.expires_at is not None
+            and task.expires_at <= now
+        ]
+
+    def _copies_notice(self, found: Mapping[str, Task], counted: Counted) -> str:
+        number = sum(bool(copy_id_of(found[task_id])) for task_id in counted.versions)
+        text = f"{texts.count(number, 'task has', 'tasks have')} been resubmitted before."
+        return text if number and self._action.makes_copies else ""
+
+    def _left_out_list(self, reason_by_id: Mapping[str, str]) -> Markup | None:
+        ids_by_reason: dict[str, list[str]] = {}
+        for task_id, reason in reason_by_id.items():
+            ids_by_reason.setdefault(reason, []).append(task_id)
+        items = []
+        for reason, (first, *others) in ids_by_reason.items():
+            more = f" and {len(others):,} more like it" if others else ""
+            items.append(
+                tag.li(self._view.link_to_task(first, short_id(first)), more, ": ", reason)
+            )
+        heading = tag.h2(f"{texts.count(len(reason_by_id), 'task')} left out")
+        return (
+            markup(heading, widgets.partial_list(items[:MAX_LINKS_SHOWN], len(items)))
+            if items
+            else None
+        )
+
+    def _describe_selection(self, counted: Counted) -> Markup | None:
         if self._ids is not None:
-            return tag.p("Tasks: ", ", ".join(map(short_id, self._ids))) if self._ids else None
+            ids = ", ".join(map(short_id, counted.versions))
+            return tag.p("Tasks: ", ids) if ids else None
         named = {name.replace("_", " ").capitalize(): text for name, text in self._filters.items()}
         statuses = ", ".join(sorted(self._selection.statuses))
-        listed = widgets.definition_list(named | {"Status": statuses})
-        return markup(listed, warning(self._selection.notice))
+        return widgets.definition_list(named | {"Status": statuses})
 
-    def _hidden_fields(self, ids: Sequence[str] | None, done: Collection[str] = ()) -> Markup:
+    def _hidden_fields(self, ids: Sequence[str] | None, counted: str) -> Markup:
         """Return the hidden form fields that select the tasks: `ids`, or else the filters."""
         return markup(
             hidden_field("which", "selected" if ids else "all"),
             hidden_field("asked_at", rfc3339(self._asked_at)),
-            hidden_field("counted", self._counted.as_text(without=done)),
+            hidden_field("counted", counted),
             None if ids or self._has_uncounted else hidden_field("all_counted", "on"),
             (hidden_field("id", each) for each in ids or ()),
             (hidden_field(name, text) for name, text in self._filters.items()),
@@ -160,6 +218,7 @@ class ChangeRequest:
         Raises:
             BuquetError: if the form is from the page of a task that does not allow the action.
         """
+        self._check_deadline()
         if not (self._is_from_task_page and self._ids and len(self._ids) == 1):
             return self._apply_in_chunks()
         if copy_id := self._copy_since_page_was_shown():
@@ -172,6 +231,26 @@ class ChangeRequest:
         task_id = report.changed[0].id if report.changed else self._ids[0]
         return Redirect(self._view.link("tasks", task_id))
 
+    def _check_deadline(self) -> None:
+        """Refuse a deadline that is mistyped, or missing although a task needs one."""
+        queue = self._view.queue
+        with blaming("ttl"):
+            ttl = self._deadline().get("ttl")
+            if ttl is not None and later(queue.now(), ttl, what="This") <= queue.now():
+                raise InvalidOptions("Enter a time to live above zero, such as 1h.")
+            if ttl is None and self._name == "replay":
+                tasks = list(read_tasks(queue, self._ids or self._counted.versions))
+                if overdue := self._overdue(tasks):
+                    raise InvalidOptions(f"{_overdue_text(len(overdue))} Enter one, such as 1h.")
+                if self._ttl and any(task.expires_at for task in tasks):
+                    raise InvalidOptions("A replay can't remove a deadline. Resubmit instead.")
+
+    def _deadline(self) -> dict[str, timedelta | None]:
+        """Parse the deadline field. If it is empty, no new deadline is chosen."""
+        if not (self._ttl and self._action.accepts_new_deadline):
+            return {}
+        return {"ttl": None if self._ttl.lower() == "none" else parse_duration(self._ttl)}
+
     def _copy_since_page_was_shown(self) -> str | None:
         """Return the copy that this form has already made, if it is being sent again."""
         versions = self._counted.versions if self._action.makes_copies else {}
@@ -183,7 +262,8 @@ class ChangeRequest:
     def _apply_in_chunks(self) -> Page:
         clock = self._view.queue.store.clock
         end = clock.monotonic() + MAX_BULK_CHANGE_SECONDS
-        selection = None if self._ids else self._selection
+        # A cancel is meant to stop its tasks, even those that have started or failed again since.
+        selection = None if self._ids or self._name == "cancel" else self._selection
         counted, errors = self._counted.check(self._view.queue, self._action, selection)
         done = set(errors)
         ids = self._ids_to_change(counted)
@@ -217,14 +297,17 @@ class ChangeRequest:
         latest = min(self._asked_at, queue.now()) + MODIFIED_TIME_TOLERANCE
         unchanged = evolve(self._selection, until=min(self._selection.until or latest, latest))
         found = queue.inspector.tasks(unchanged)
-        yield from (
-            task for task in found if task.id not in self._counted.versions and self._takes(task)
-        )
+        yield from (task for task in found if task.id not in self._counted.versions)
 
     def _apply_to(self, ids: Sequence[str]) -> ChangeReport:
         # Archiving an original keeps a repeated request from making a second copy.
         usual = {"ttl": ORIGINAL_TTL} if self._action.makes_copies else {}
-        offered = {**usual, **self._deadline, "archive": True, "dependents": self._with_dependents}
+        offered = {
+            **usual,
+            **self._deadline(),
+            "archive": True,
+            "dependents": self._with_dependents,
+        }
         options: Any = {name: offered[name] for name in offered if name in self._action.options}
         queue = self._view.queue
         with queue.inspector.collecting_expired_ids() as expired_ids:
@@ -237,11 +320,10 @@ class ChangeRequest:
     def _continue_form(self, left: Sequence[str] | None, done: Collection[str]) -> Markup | None:
         return self._view.form(
             tag.p("There may be more tasks to change."),
-            self._hidden_fields(left, done),
+            self._hidden_fields(left, self._counted.as_text(without=done)),
             hidden_field("ttl", self._ttl) if self._ttl else None,
             hidden_field("dependents", "on") if self._with_dependents else None,
             button("Continue", name="do", value=self._name),
-            to="change",
         )
 
     def _result_page(
@@ -250,36 +332,53 @@ class ChangeRequest:
         done = self._action.done
         running = sum(task.status is TaskStatus.RUNNING for task in changed)
         stopping = f"{texts.count(running, 'task')} still running, and asked to stop."
-        items = [tag.li(each) for each in islice(errors.values(), MAX_ERRORS_SHOWN)]
-        list_url = self._view.link("tasks", **self._filters)
+        items = [tag.li(error_text(each)) for each in islice(errors.values(), MAX_ERRORS_SHOWN)]
+        view = self._view
+        copies = [
+            tag.li(view.link_to_task(task.id, task.name, " ", short_id(task.id)))
+            for task in changed[:MAX_LINKS_SHOWN]
+            if self._action.makes_copies
+        ]
+        back = tag.a(
+            "Back to the tasks", href=view.link("tasks", **self._filters), data_on_reload=True
+        )
         return Page(
             title=f"{texts.count(len(changed), 'task')} {done}",
             body=markup(
+                (tag.h2("Copies"), widgets.partial_list(copies, len(changed))) if copies else None,
                 tag.p(stopping) if running else None,
                 tag.p(expired_notice(self._expired_count)) if self._expired_count else None,
                 tag.h2(f"{texts.count(len(errors), 'task')} not {done}") if errors else None,
                 widgets.partial_list(items, len(errors)) if errors else None,
                 form,
                 # The script makes this the page's address, so that a reload sends no form.
-                tag.p(tag.a("Back to the tasks", href=list_url, data_on_reload=True)),
+                tag.p(back),
             ),
         )
 
 
-def _parse_ttl_option(ttl: str) -> dict[str, timedelta | None]:
-    """Parse the deadline field. If it is empty, no new deadline is chosen."""
-    if not ttl:
-        return {}
-    return {"ttl": None if ttl.lower() == "none" else parse_duration(ttl)}
+def _state_in_words(task: Task) -> str:
+    if task.status is TaskStatus.RUNNING:
+        return "asked to stop"
+    return "due" if task.status is TaskStatus.PENDING else task.status
 
 
-def deadline_field() -> Markup:
-    """Return the field for a new deadline."""
-    return tag.label(
-        "New deadline", tag.input(name="ttl", placeholder="e.g. 1h, or none", autocomplete="off")
+def _overdue_text(number: int) -> str:
+    tasks = texts.count(
+        number, "task is past its deadline, and needs", "tasks are past their deadlines, and need"
     )
+    return f"{tasks} a new one."
 
 
-def replay_dependents_checkbox() -> Markup:
+def deadline_field(view: View) -> Markup:
+    """Return the field for a new deadline."""
+    typed = first_value(view.request.form or {}, "ttl")
+    return view.text_field("New deadline", "ttl", typed or None, placeholder="e.g. 1h, or none")
+
+
+def replay_dependents_checkbox(view: View) -> Markup:
     """Return the "Replay dependents" checkbox."""
-    return tag.label(tag.input(type="checkbox", name="dependents"), "Replay dependents too")
+    box = tag.input(
+        type="checkbox", name="dependents", checked="dependents" in (view.request.form or {})
+    )
+    return tag.label(box, "Replay dependents too")

@@ -31,7 +31,7 @@ class Counted:
             pairs = (word.split(".") for word in text.split())
             return cls({keys.check_task_id(task_id): int(version) for task_id, version in pairs})
         except ValueError as error:
-            raise InvalidOptions("This form is damaged. Go back, and try again.") from error
+            raise InvalidOptions("This form is damaged. Try again.") from error
 
     def as_text(self, without: Collection[str] = ()) -> str:
         """Return the value of one form field, since Django refuses a form with 1,000 fields."""

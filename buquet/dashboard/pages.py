@@ -3,6 +3,7 @@
 import logging
 import re
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from http import HTTPStatus
 
 from attrs import evolve
@@ -11,17 +12,18 @@ from buquet import errors
 from buquet.client.queue import Queue
 from buquet.concurrency.fan_out import current_author
 from buquet.core.times import rfc3339
+from buquet.dashboard import filters
 from buquet.dashboard.changes import ChangeRequest
 from buquet.dashboard.markup import Markup, markup, tag
 from buquet.dashboard.outbox import outbox_notices
 from buquet.dashboard.overview import overview, start_page
-from buquet.dashboard.page import Page, Parameters, Redirect, Request, first_value
+from buquet.dashboard.page import FieldError, Page, Parameters, Redirect, Request, first_value
 from buquet.dashboard.report import report
 from buquet.dashboard.schedules import change_schedule, schedules
 from buquet.dashboard.snapshot import REFRESH_SECONDS, SnapshotCache
 from buquet.dashboard.task import task
-from buquet.dashboard.tasks import tasks
-from buquet.dashboard.widgets import View, with_wrap_points
+from buquet.dashboard.tasks import filter_form, status_links, tasks
+from buquet.dashboard.widgets import View, button, error_text, hidden_field, with_wrap_points
 from buquet.errors import BuquetError, ConfigurationError
 
 logger = logging.getLogger(__name__)
@@ -33,7 +35,13 @@ _READ_ONLY_BADGE = tag.span("read-only", class_="badge archived", title="You can
 
 _VALID_QUEUE_NAME = re.compile(r"[A-Za-z0-9._-]*[A-Za-z0-9_-][A-Za-z0-9._-]*")
 
+
+class _ReadOnly(BuquetError):
+    """Raised if a viewer who may not make changes asks for one."""
+
+
 _STATUS_BY_ERROR: Mapping[type[BuquetError], HTTPStatus] = {
+    _ReadOnly: HTTPStatus.FORBIDDEN,
     errors.TaskNotFound: HTTPStatus.NOT_FOUND,
     errors.ScheduleNotFound: HTTPStatus.NOT_FOUND,
     errors.InvalidOptions: HTTPStatus.BAD_REQUEST,
@@ -83,12 +91,11 @@ class Pages:
         try:
             answer = _route(view, parts) if form is None else _handle_form(view, parts, form)
         except BuquetError as error:
-            known = (status for kind, status in _STATUS_BY_ERROR.items() if isinstance(error, kind))
-            answer = error_page(str(error), next(known, HTTPStatus.INTERNAL_SERVER_ERROR))
-            if isinstance(error, errors.StoreError) and form is None:  # it may be back soon
-                answer = evolve(answer, refresh_after=REFRESH_SECONDS)
+            answer = _refusal(view, parts, error)
         if isinstance(answer, Redirect):
             return answer
+        if text := view.request.errors.get(""):  # the host has refused a form
+            answer = evolve(_with_error(answer, text), refresh_after=None)
         if not parts:  # also in place of the overview, since rows pile up while the store is down
             answer = evolve(answer, body=markup(outbox_notices(view), answer.body))
         whole = _with_heading(answer, view.request, self._navigation(view, parts))
@@ -147,7 +154,7 @@ def _refresh_rate_links(page: Page, request: Request) -> Markup | None:
 
 def _route(view: View, parts: Sequence[str]) -> Page | Redirect:
     match parts:
-        case []:
+        case [] | ["pause"]:
             return overview(view)
         case ["tasks"]:
             return tasks(view)
@@ -157,20 +164,77 @@ def _route(view: View, parts: Sequence[str]) -> Page | Redirect:
             return report(view)
         case ["schedules"]:
             return schedules(view)
-        case ["change"] if view.request.viewer.may_change:
+        case ["change"]:
+            _require_permission(view)
             return ChangeRequest(view, view.request.query).confirmation()
     return _NOT_FOUND
 
 
-def _handle_form(view: View, parts: Sequence[str], form: Parameters) -> Page | Redirect:
+def _require_permission(view: View) -> None:
     if not view.request.viewer.may_change:
-        return error_page("You have read-only access.", HTTPStatus.FORBIDDEN)
+        raise _ReadOnly("You have read-only access.")
+
+
+def _refusal(view: View, parts: Sequence[str], error: BuquetError) -> Page:
+    """Return the page that the user came from, with the error."""
+    known = (status for kind, status in _STATUS_BY_ERROR.items() if isinstance(error, kind))
+    status = next(known, HTTPStatus.INTERNAL_SERVER_ERROR)
+    form = view.request.form
+    if status >= HTTPStatus.INTERNAL_SERVER_ERROR:  # no other page would load either
+        page = error_page(str(error), status)
+        if form is None:
+            is_passing = isinstance(error, errors.StoreError)
+            return evolve(page, refresh_after=REFRESH_SECONDS if is_passing else None)
+        fields = [hidden_field(name, value) for name in form for value in form[name]]
+        return evolve(page, body=markup(page.body, view.form(fields, button("Try again"))))
+    page = _page_of_form(view.refusing(error), parts) or _page_with_filters(view, parts, error)
+    # An update would remove the message, and whatever the user has typed.
+    return evolve(page, status=status, refresh_after=None)
+
+
+def _page_of_form(view: View, parts: Sequence[str]) -> Page | None:
+    """Return the page of the form that was sent, unless there is none or it fails too."""
+    with suppress(BuquetError):
+        if view.request.form is not None and isinstance(page := _route(view, parts), Page):
+            return _with_error(page, view.request.errors.get("", ""))
+    return None
+
+
+def _page_with_filters(view: View, parts: Sequence[str], error: BuquetError) -> Page:
+    """Return the list that a change began on, or else the filters for the user to correct."""
+    request = view.request
+    chosen = filters.from_parameters(request.query)
+    if parts == ["change"]:
+        query = {name: [value] for name, value in chosen.items()}
+        view = evolve(view, request=evolve(request, path=f"/{view.name}/tasks", query=query))
+        with suppress(BuquetError):
+            if isinstance(page := tasks(view), Page):
+                return _with_error(page, error_text(error))
+    typed_id = parts[1] if len(parts) > 1 else first_value(request.query, "task").strip()
+    if typed_id:
+        chosen["task"] = typed_id
+        error = FieldError("task", error_text(error))
+    view = view.refusing(error)
+    name = "report" if parts == ["report"] else "tasks"
+    body = markup(
+        None if typed_id else status_links(view, chosen), filter_form(view, chosen, (), name)
+    )
+    return _with_error(Page(title=name.capitalize(), body=body), view.request.errors.get("", ""))
+
+
+def _with_error(page: Page, text: str) -> Page:
+    message = tag.p(text, class_="warning", role="alert") if text else None
+    return evolve(page, body=markup(message, page.body))
+
+
+def _handle_form(view: View, parts: Sequence[str], form: Parameters) -> Page | Redirect:
+    _require_permission(view)
     fields = {name: form[name] for name in LOGGED_FORM_FIELDS if name in form}
     logger.info("%r sent the form %r of %s: %r", view.request.viewer.name, parts, view.name, fields)
     author = current_author.set(view.request.viewer.name)
     try:
         match parts:
-            case ["change"]:
+            case ["change"] | ["tasks", _]:
                 return ChangeRequest(view, form).apply()
             case ["pause"]:
                 return _handle_pause_form(view, form)

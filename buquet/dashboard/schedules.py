@@ -49,7 +49,6 @@ def _schedule_form(view: View, schedule: Schedule) -> Markup | None:
         button(do.capitalize(), name="do", value=do, aria_label=f"{do.capitalize()} {name}"),
         button("Run now", name="do", value="trigger", aria_label=f"Run {name} now"),
         delete if can_delete else None,
-        to="schedules",
     )
 
 

@@ -60,12 +60,16 @@ addEventListener("pageshow", () => (sentAt = -Infinity));
 // Reloading the result of a change would send its form again.
 
 const instead = document.querySelector(".buquet [data-on-reload]");
-if (instead) history.replaceState(null, "", instead.href);
+if (instead) {
+  // Relative links would lead elsewhere from the new address.
+  document.querySelectorAll(".buquet a").forEach((link) => link.setAttribute("href", link.href));
+  history.replaceState(null, "", instead.href);
+}
 
 // On a phone, the filters would push the tasks off the screen.
 
 if (matchMedia("(max-width: 45rem)").matches) {
-  document.querySelector(".buquet details")?.removeAttribute("open");
+  document.querySelector(".buquet details:not(:has(.error))")?.removeAttribute("open");
 }
 
 // A page of tasks can be selected as a whole.

@@ -6,18 +6,20 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from datetime import datetime
 from typing import Any
 
-from attrs import frozen
+from attrs import evolve, frozen
 
 from buquet.client import any_task, hints
 from buquet.client.change.actions import ACTIONS
+from buquet.client.query.inspector import NotAnId
 from buquet.client.query.stats import LateCount
 from buquet.client.queue import Queue
 from buquet.core import texts
 from buquet.core.model import Task
 from buquet.core.records import Progress
 from buquet.dashboard.markup import Markup, escape_lines, markup, tag
-from buquet.dashboard.page import Request, first_value
+from buquet.dashboard.page import FieldError, Request, first_value
 from buquet.dashboard.snapshot import SnapshotCache
+from buquet.errors import BuquetError
 
 MAX_TEXT_CHARACTERS = 20_000
 """How many characters of an input, an output or an error a page shows."""
@@ -50,17 +52,41 @@ class View:
         """Return a link to the page of a task."""
         return tag.a(content, href=self.link("tasks", task_id))
 
-    def form(self, *content: object, to: str) -> Markup | None:
-        """Return a form that makes a change; None for a read-only viewer."""
+    def refusing(self, error: BuquetError) -> View:
+        """Return the view of a page that also shows an error."""
+        name = error.field_name if isinstance(error, FieldError) else ""
+        return evolve(self, request=evolve(self.request, errors={name: error_text(error)}))
+
+    def text_field(self, label: str, name: str, value: str | None, **attributes: object) -> Markup:
+        """Return a labelled text field, followed by its error if it has one."""
+        error = self.request.errors.get(name)
+        if error:
+            attributes |= {"aria_invalid": "true", "aria_describedby": "error", "autofocus": True}
+        field = tag.input(name=name, value=value, autocomplete="off", **attributes)
+        message = tag.p(error, class_="error", id="error") if error else None
+        return markup(tag.label(label, field), message)
+
+    def form(self, *content: object, to: str | None = None) -> Markup | None:
+        """Return a form that makes a change; None for a read-only viewer.
+
+        By default, it is sent to its own page, so a refusal or a login leads back to that page.
+        """
         if not self.request.viewer.may_change:
             return None
         return tag.form(
             self.request.form_fields,
             content,
             method="post",
-            action=self.link(to),
+            action=self.link(to) if to else self.request.again(),
             class_="change",
         )
+
+
+def error_text(error: BuquetError) -> str:
+    """Return an error's message, without the advice that only suits a command or a program."""
+    if isinstance(error, NotAnId):
+        return f"{error.task_id[:MAX_STATE_CHARACTERS]!r} is not the id of a task or a Celery call."
+    return str(error).replace("pass a new one (ttl)", "enter a new deadline")
 
 
 def button(label: str, **attributes: object) -> Markup:

@@ -13,9 +13,10 @@ lazy from wsgiref.types import StartResponse, WSGIEnvironment
 from attrs import evolve
 
 from buquet.client.queue import Queue
-from buquet.dashboard.markup import Markup, tag
+from buquet.dashboard.markup import Markup, markup, tag
 from buquet.dashboard.page import Page, Parameters, Redirect, Request, Viewer, root_url
 from buquet.dashboard.pages import Pages, error_page
+from buquet.dashboard.widgets import button, hidden_field, warning
 from buquet.errors import ConfigurationError
 
 _STATIC_FOLDER = files("buquet.dashboard")
@@ -128,12 +129,7 @@ class Dashboard:
         if not isinstance(viewer, Viewer | None):
             raise ConfigurationError(f"viewer must return a Viewer or None, not {viewer!r}.")
         if viewer is None:
-            text = (
-                "Open the link with the token, which was printed when the dashboard started."
-                if self._token
-                else "You do not have permission to view this page."
-            )
-            return _error_response(HTTPStatus.FORBIDDEN, text, path)
+            return self._login_page(path, query, is_form=method == "POST")
         if method not in ("GET", "HEAD", "POST"):
             text = "Method not allowed. Use GET, HEAD or POST."
             return _error_response(HTTPStatus.METHOD_NOT_ALLOWED, text, path)
@@ -150,14 +146,35 @@ class Dashboard:
 
     # --- the token
 
+    def _login_page(
+        self, path: str, query: Parameters, *, is_form: bool = False, error: str = ""
+    ) -> _Response:
+        """Ask for a login, and lead back to the page that was refused."""
+        text = "You do not have permission to view this page. Log in, and try again."
+        fields: list[object] = [hidden_field(name, each) for name in query for each in query[name]]
+        if self._token:
+            text = "Open the link that was printed when the dashboard started, or enter its token."
+            fields.append(tag.label("Token", tag.input(type="password", name="token")))
+        body = markup(
+            tag.h1("Log in"),
+            warning("Your login had ended, so nothing was changed." if is_form else ""),
+            tag.p(text),
+            tag.form(
+                fields,
+                tag.p(error, class_="error") if error else None,
+                button("Continue"),
+                class_="change",
+            ),
+        )
+        return _to_response(Page(title="Log in", body=body, status=HTTPStatus.FORBIDDEN), path)
+
     def _log_in(
         self, query: dict[str, list[str]], path: str, mounted_at: str, scheme: str
     ) -> _Response:
         """Store the token in a cookie, and redirect to the same URL without it."""
         token = query.pop("token")[0]
         if not self._is_valid_token(token):
-            text = "Invalid token. Open the link that was printed when the dashboard started."
-            return _error_response(HTTPStatus.FORBIDDEN, text, path)
+            return self._login_page(path, query, error="Invalid token.")
         cookie = f"{self._cookie_name}={quote(token, safe='')}; Path={mounted_at or '/'}"
         terms = f"; HttpOnly; SameSite=Lax{'; Secure' if scheme == 'https' else ''}"
         # Built from the root, so that no path can lead to another site.

@@ -17,6 +17,7 @@ from buquet.testing import FakeClock, FaultyStore
 from tests.dashboard.browser import TOKEN
 from tests.dashboard.bulk_actions import check_bulk_actions
 from tests.dashboard.failures import fail_tasks
+from tests.dashboard.refusals import check_ended_login, check_refused_fields
 from tests.dashboard.serving import serving
 from tests.support.chromium import Chromium
 from tests.support.postgres import postgres_server
@@ -336,3 +337,16 @@ def test_bulk_action_accounts_for_each_task_and_a_reload_changes_nothing(kind, r
         window.open(f"{url}/?token={TOKEN}")
 
         check_bulk_actions(window, queue, f"{url}/queue/tasks")
+
+
+def test_refused_form_is_shown_again_with_its_error(site: Site, queue: Queue) -> None:
+    check_refused_fields(site.window, queue, f"{site.url}/queue/tasks")
+
+
+def test_ended_login_leads_back_to_the_form(site: Site, queue: Queue) -> None:
+    def enter_token() -> None:
+        for token in ("mistyped", TOKEN):
+            site.window.type("Token", token)
+            site.window.click("Continue")
+
+    check_ended_login(site.window, queue, f"{site.url}/queue/tasks", enter_token)

@@ -177,16 +177,16 @@ def test_confirmation_skips_tasks_submitted_or_no_longer_matching(
     browser: Browser, queue: Queue, clock: FakeClock
 ) -> None:
     seen, runs = (queue.submit("mail").id for _ in range(2))
-    asked = browser.open("/queue/change?which=all&do=cancel&type=mail&status=pending")
+    asked = browser.open("/queue/change?which=all&do=expire&type=mail&status=pending")
     clock.advance(minutes=1)
     later = queue.submit("mail").id
     claim_task(queue, runs)
 
     text = browser.post("/queue/change", fields(asked)).text
-    assert "1 task cancelled" in text
+    assert "1 task expired" in text
     assert f"{runs}' is running, so it cannot be changed. It no longer matches your filters" in text
     assert [queue.get(each).status for each in (seen, later, runs)] == [
-        "cancelled",
+        "expired",
         "pending",
         "running",
     ]
@@ -411,3 +411,18 @@ def test_last_run_stays_when_a_schedule_changes(browser, queue, clock):
         assert run.id in browser.open("/queue/schedules").html
     queue.schedules.save("tick", "report", cron="0 3 * * *")
     assert run.id in browser.open("/queue/schedules").html
+
+
+@pytest.mark.parametrize(
+    ("path", "form", "shown"),
+    [
+        ("schedules", [("name", "gone"), ("do", "trigger")], "There are no schedules."),
+        ("pause", [("type", "no such type!"), ("do", "pause")], "Ready"),
+        ("change?status=failed", [("do", "cancel")], "Changed since"),
+    ],
+)
+def test_refusal_appears_on_the_page_of_its_form(browser, path, form, shown):
+    page = browser.post(f"/queue/{path}", form)
+
+    assert 'role="alert"' in page.html
+    assert shown in page.text

@@ -2,6 +2,7 @@
 
 import pytest
 
+from buquet.dashboard.widgets import short_id
 from tests.dashboard.browser import fields, ids_on
 
 
@@ -55,6 +56,7 @@ def test_replay_of_a_mixed_list_counts_only_tasks_without_an_order_key(browser, 
     result = browser.post("/queue/change", fields(asked))
 
     assert "Replay 1 task?" in asked.text
-    assert "1 task has an order key" in asked.text
+    assert f"1 task left out {short_id(ids[0])} : It is cancelled" in asked.text
+    assert "It has an order key" in asked.text
     assert "1 task replayed" in result.text
     assert "not replayed" not in result.text

@@ -9,6 +9,7 @@ import pytest
 from buquet import Queue, connect
 from tests.contrib.example_apps import running
 from tests.dashboard.bulk_actions import check_bulk_actions
+from tests.dashboard.refusals import check_ended_login, check_refused_fields
 from tests.docs.reading import ROOT, blocks
 from tests.support.chromium import Chromium
 
@@ -94,6 +95,44 @@ def test_bulk_action_accounts_for_each_task_and_a_reload_changes_nothing(
     check_bulk_actions(window, queue, f"{url}buquet/task/default/tasks")
 
     queue.archive_many(task_type="bulk")
+
+
+def test_refused_form_is_shown_again_with_its_error(
+    site: tuple[str, Queue], window: Chromium
+) -> None:
+    url, queue = site
+    log_in(window, url, "ann")
+
+    check_refused_fields(window, queue, f"{url}buquet/task/default/tasks")
+
+
+def test_ended_login_leads_back_to_the_form(site: tuple[str, Queue], window: Chromium) -> None:
+    url, queue = site
+    log_in(window, url, "ann")
+
+    def enter_password() -> None:
+        window.type("Username:", "ann")
+        window.type("Password:", "a secret")
+        window.press("Enter")
+        window.wait_until("document.readyState === 'complete' && document.querySelector('.buquet')")
+
+    check_ended_login(window, queue, f"{url}buquet/task/default/tasks", enter_password)
+
+
+def test_form_of_an_earlier_login_is_shown_again(site: tuple[str, Queue], window: Chromium) -> None:
+    url, queue = site
+    task = queue.submit("unlucky")
+    log_in(window, url, "ann")
+    window.open(f"{url}buquet/task/default/tasks/{task.id}")
+    window.run(
+        f"document.cookie = 'csrftoken={'x' * 32}; path=/'"
+    )  # as a login in another tab does
+
+    window.click("Cancel")
+    assert "so nothing was changed" in window.text
+    assert queue.get(task.id).status == "pending"
+    window.click("Cancel")
+    assert queue.archive(task.id).cancelled_by == "ann"
 
 
 def test_view_only_user_sees_no_action_buttons(site: tuple[str, Queue], window: Chromium) -> None:

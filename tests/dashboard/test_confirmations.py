@@ -1,0 +1,79 @@
+"""A confirmation counts exactly the tasks that its action then changes."""
+
+import pytest
+
+from buquet import Worker
+from buquet.client.change.actions import ACTIONS
+from tests.dashboard.browser import fields
+from tests.dashboard.failures import fail_tasks
+from tests.support.workers import claim_task
+
+
+def submit_one_of_each(queue, clock):
+    fail_tasks(queue, 1)
+    worker = Worker(queue, check=False)
+    worker.task("done")(lambda _: None)
+    queue.submit("done")
+    worker.drain()
+    cancelled = queue.cancel(queue.submit("job").id)
+    queue.cancel(queue.submit("job", order_key="ann").id)
+    queue.cancel(queue.submit("job", forget_input="ended").id)
+    queue.archive(queue.cancel(queue.submit("job").id).id)
+    queue.submit("job", ttl=1)
+    due = queue.submit("job")
+    queue.submit("job", delay=600)
+    queue.submit("job", delay=600, depends_on=due.id)
+    queue.submit("job", depends_on=cancelled.id)
+    running, stopping = queue.submit("job"), queue.submit("job")
+    claim_task(queue, running.id)
+    claim_task(queue, stopping.id)
+    queue.cancel(stopping.id)
+    clock.advance(2)
+
+
+@pytest.mark.parametrize("which", ["all", "selected"])
+@pytest.mark.parametrize("action", ACTIONS)
+def test_confirmation_counts_what_its_action_changes(browser, queue, clock, action, which):
+    submit_one_of_each(queue, clock)
+    versions = {task.id: task.version for task in queue.list()}
+    ids = "".join(f"&id={task_id}" for task_id in versions)
+
+    asked = browser.open(f"/queue/change?which={which}&do={action}{ids}")
+    result = browser.post("/queue/change", fields(asked))
+
+    counted = [each.partition(".")[0] for each in dict(fields(asked))["counted"].split()]
+    assert f" {len(counted)} task" in asked.text.partition("?")[0]
+    assert all(queue.get(task_id).version > versions[task_id] for task_id in counted)
+    assert f"not {ACTIONS[action].done}" not in result.text
+    assert which == "all" or f"{len(versions) - len(counted)} tasks left out" in asked.text
+
+
+def test_cancel_of_the_retrying_list_includes_tasks_in_the_middle_of_a_retry(browser, queue, clock):
+    worker = Worker(queue, check=False)
+    worker.task("mail")(lambda _: 1 / 0)
+    ids = [queue.submit("mail").id for _ in range(3)]
+    worker.drain()
+    clock.advance(60)
+    claim_task(queue, ids[0])
+    claim_task(queue, queue.submit("mail").id)
+
+    asked = browser.open("/queue/change?which=all&do=cancel&status=pending&only=retrying")
+    claim_task(queue, ids[1])
+    result = browser.post("/queue/change", fields(asked))
+
+    assert "Cancel 3 tasks?" in asked.text
+    assert "3 tasks cancelled 2 tasks still running" in result.text
+    assert {task.id for task in queue.list() if task.cancelled_by} == set(ids)
+
+
+def test_second_resubmit_needs_a_confirmation_and_the_result_links_to_the_copy(browser, queue):
+    [task_id] = fail_tasks(queue, 1)
+    queue.resubmit_many([task_id], archive=True)
+    page = browser.open(f"/queue/tasks/{task_id}")
+    assert page.elements("form")[-1]["method"] == "get"
+
+    asked = browser.open("/queue/change?" + "&".join(map("=".join, fields(page))))
+    result = browser.post("/queue/change", fields(asked))
+
+    assert "1 task has been resubmitted before" in asked.text
+    assert sum(f"/tasks/{copy.id}" in result.html for copy in queue.list("pending")) == 1
