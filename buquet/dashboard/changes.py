@@ -11,12 +11,12 @@ from buquet.client.change.actions import action_named
 from buquet.client.change.resubmit import ORIGINAL_TTL
 from buquet.client.change.update import ChangeReport, expired_notice
 from buquet.client.query.selection import Selection
-from buquet.core import texts
+from buquet.core import keys, texts
 from buquet.core.model import Task, TaskStatus
 from buquet.core.times import later, parse_duration, rfc3339
 from buquet.core.transitions import copy_id_of
 from buquet.dashboard import filters, widgets
-from buquet.dashboard.counted import Counted, read_tasks
+from buquet.dashboard.counted import Counted, read_batches, read_tasks
 from buquet.dashboard.markup import Markup, markup, tag
 from buquet.dashboard.page import Page, Parameters, Redirect, blaming, first_value
 from buquet.dashboard.widgets import (
@@ -28,7 +28,7 @@ from buquet.dashboard.widgets import (
     short_id,
     warning,
 )
-from buquet.errors import BuquetError, InvalidOptions, StoreError, TaskError
+from buquet.errors import BuquetError, InvalidOptions, StoreError
 
 TASKS_PER_CHUNK = 250
 """How many tasks are changed between two checks of `MAX_BULK_CHANGE_SECONDS`."""
@@ -51,6 +51,9 @@ ARCHIVE_NOTE = (
 
 MAX_ERRORS_SHOWN = MAX_TASKS_COUNTED
 MAX_LINKS_SHOWN = 50
+
+_ANY_DEADLINE = timedelta(days=1)
+"""Stands in a dry run for the deadline that the user has yet to enter."""
 
 
 class ChangeRequest:
@@ -100,7 +103,7 @@ class ChangeRequest:
         choices = [(counted, "")]
         notices = [self._selection.notice, self._copies_notice(found, counted)]
         if overdue := self._overdue(found.values()):
-            with_deadline, left_out = self._count(found, ttl=timedelta(days=1))
+            with_deadline, left_out = self._count(found, ttl=_ANY_DEADLINE)
             if len(with_deadline.versions) > len(counted.versions):
                 choices.append((with_deadline, "with a new deadline"))
                 notices.append(_overdue_text(len(overdue)))
@@ -127,10 +130,13 @@ class ChangeRequest:
 
     def _form(self, counted: Counted, ending: str, *, is_last: bool) -> Markup | None:
         view = self._view
+        dependents = self._count_dependents(counted) if "dependents" in self._action.options else 0
+        label = "dependents" if self._has_uncounted else texts.count(dependents, "dependent")
+        box = replay_dependents_checkbox(view, label)
         return view.form(
             self._hidden_fields(self._ids and tuple(counted.versions), counted.as_text()),
             deadline_field(view) if is_last and self._action.accepts_new_deadline else None,
-            replay_dependents_checkbox(view) if "dependents" in self._action.options else None,
+            box if dependents or (self._has_uncounted and self._name == "replay") else None,
             button(self._label(counted, ending), name="do", value=self._name, class_="sure"),
         )
 
@@ -149,7 +155,7 @@ class ChangeRequest:
         report = self._view.queue.change_many(self._name, ids, dry_run=True, **options)
         left_out = {}
         for task_id, error in report.errors.items():
-            if not isinstance(error, TaskError):
+            if isinstance(error, StoreError):
                 raise error
             left_out[task_id] = error_text(error).replace(f"Task {task_id!r}", "It")
         for task in report.changed:
@@ -157,6 +163,15 @@ class ChangeRequest:
             if old and old.version == task.version and not self._action.makes_copies:
                 left_out[task.id] = f"It is already {_state_in_words(task)}."
         return Counted.of(task for task in found.values() if task.id not in left_out), left_out
+
+    def _count_dependents(self, counted: Counted) -> int:
+        """Return how many more tasks a replay changes if it includes the dependents."""
+        queue = self._view.queue
+        # Only a batch with marks has dependents, and the dry run reads its batches one by one.
+        marked = {batch.id for batch in read_batches(queue, counted.versions) if batch.marks}
+        ids = [each for each in counted.versions if keys.batch_id_of_task(each) in marked]
+        report = queue.replay_many(ids, dry_run=True, dependents=True, ttl=_ANY_DEADLINE)
+        return sum(task.id not in counted.versions for task in report.changed)
 
     def _overdue(self, tasks: Iterable[Task]) -> list[Task]:
         """Return the tasks that a replay refuses unless they get a new deadline."""
@@ -187,11 +202,8 @@ class ChangeRequest:
                 tag.li(self._view.link_to_task(first, short_id(first)), more, ": ", reason)
             )
         heading = tag.h2(f"{texts.count(len(reason_by_id), 'task')} left out")
-        return (
-            markup(heading, widgets.partial_list(items[:MAX_LINKS_SHOWN], len(items)))
-            if items
-            else None
-        )
+        listed = widgets.partial_list(items[:MAX_LINKS_SHOWN], len(items))
+        return markup(heading, listed) if items else None
 
     def _describe_selection(self, counted: Counted) -> Markup | None:
         if self._ids is not None:
@@ -376,9 +388,9 @@ def deadline_field(view: View) -> Markup:
     return view.text_field("New deadline", "ttl", typed or None, placeholder="e.g. 1h, or none")
 
 
-def replay_dependents_checkbox(view: View) -> Markup:
+def replay_dependents_checkbox(view: View, dependents: str = "dependents") -> Markup:
     """Return the "Replay dependents" checkbox."""
     box = tag.input(
         type="checkbox", name="dependents", checked="dependents" in (view.request.form or {})
     )
-    return tag.label(box, "Replay dependents too")
+    return tag.label(box, f"Replay {dependents} too")

@@ -9,7 +9,7 @@ from buquet.client.query.selection import Selection
 from buquet.client.queue import Queue
 from buquet.concurrency.fan_out import act_on_each
 from buquet.core import keys
-from buquet.core.model import Task
+from buquet.core.model import Batch, Task
 from buquet.errors import BuquetError, InvalidOptions, InvalidTransition, TaskNotFound
 
 
@@ -57,8 +57,13 @@ class Counted:
         return [task for task in current.values() if task.id not in errors], errors
 
 
+def read_batches(queue: Queue, task_ids: Collection[str]) -> Iterator[Batch]:
+    """Read those of the tasks' batches that exist, several at a time."""
+    batch_ids = dict.fromkeys(map(keys.batch_id_of_task, filter(keys.is_task_id, task_ids)))
+    return filter(None, act_on_each(queue.inspector.readable_batch, batch_ids, name="read"))
+
+
 def read_tasks(queue: Queue, task_ids: Collection[str]) -> Iterator[Task]:
     """Read those of the tasks that exist, with one request for each batch."""
-    batch_ids = dict.fromkeys(map(keys.batch_id_of_task, filter(keys.is_task_id, task_ids)))
-    for batch in act_on_each(queue.inspector.readable_batch, batch_ids, name="read"):
-        yield from (task for task in (batch.tasks if batch else ()) if task.id in task_ids)
+    for batch in read_batches(queue, task_ids):
+        yield from (task for task in batch.tasks if task.id in task_ids)

@@ -77,3 +77,16 @@ def test_second_resubmit_needs_a_confirmation_and_the_result_links_to_the_copy(b
 
     assert "1 task has been resubmitted before" in asked.text
     assert sum(f"/tasks/{copy.id}" in result.html for copy in queue.list("pending")) == 1
+
+
+def test_confirmation_counts_the_dependents_that_a_replay_can_include(browser, queue):
+    first = queue.submit("mail")
+    second = queue.submit("zip", depends_on=first.id)
+    queue.submit("send", depends_on=second.id)
+    fail_tasks(queue, 1)
+
+    asked = browser.open("/queue/change?which=all&do=replay&status=failed")
+    result = browser.post("/queue/change", [*fields(asked), ("dependents", "on")])
+
+    assert "Replay 2 dependents too Replay 2 tasks" in asked.text
+    assert "4 tasks replayed" in result.text
