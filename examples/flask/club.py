@@ -135,12 +135,23 @@ def sign_up():
 @site.post("/meeting")
 def announce():
     title = request.form["title"]
-    begins_at = datetime.fromisoformat(request.form["begins_at"]).astimezone()
+    begins_at = parse_meeting_time(request.form["begins_at"])
+    if begins_at is None:
+        return render_template("index.html", time_error="Choose a time in the next ten years.")
     # An hour before. If no worker is there until it begins, the members get no mail at all.
     reminder = remind.using(schedule_at=begins_at - timedelta(hours=1), expires_at=begins_at)
     reminder.using(headers=own_headers(f"Reminder of {title}")).submit(title)
     flash("All members will be reminded.")
     return redirect(url_for(".index"))
+
+
+def parse_meeting_time(text):
+    try:
+        begins_at = datetime.fromisoformat(text).astimezone()
+    except ValueError, OverflowError:
+        return None
+    now = buquet.queue.now()
+    return begins_at if now < begins_at < now + timedelta(days=3650) else None
 
 
 @site.post("/report")
@@ -152,6 +163,9 @@ def start_report():
 @site.get("/report/<task_id>")
 def show_report(task_id):
     task = own_task_or_404(task_id)
+    copy_id = task.history[-1].details.get("resubmitted_as")
+    if copy_id and task.outcome != "completed":  # an operator has started the report again
+        return redirect(url_for(".show_report", task_id=copy_id))
     return render_template("report.html", task=task, progress=buquet.queue.progress(task.id))
 
 
@@ -193,7 +207,7 @@ def own_tasks():
     since = queue.now() - timedelta(hours=1)
     unfinished = queue.list(["pending", "running"], with_headers=own)
     ended = queue.list(
-        ["completed", "failed", "cancelled", "expired"], with_headers=own, since=since
+        ["completed", "failed", "cancelled", "expired", "archived"], with_headers=own, since=since
     )
     by_id = {task.id: task for task in [*unfinished, *ended]}  # a task may end between the lists
     return sorted(by_id.values(), key=lambda task: task.created_at, reverse=True)

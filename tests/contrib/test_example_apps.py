@@ -58,6 +58,18 @@ def check_that_only_its_visitor_sees_and_cancels_a_task(visitor: Visitor, queue:
     ]
 
 
+def check_that_a_report_keeps_its_link_after_a_resubmit(
+    visitor: Visitor, queue: Queue, path: str
+) -> None:
+    [copy] = queue.resubmit_many([path.rpartition("/")[2]], archive=True, delay=3600).changed
+    assert path in visitor.see("/tasks")
+    assert "example.org: 1" in visitor.see(path)
+
+    [again] = queue.resubmit_many([queue.cancel(copy.id).id], archive=True).changed
+    queue.wait(again.id, timeout=60)
+    assert "example.org: 1" in visitor.see(f"/report/{copy.id}")
+
+
 @contextmanager
 def visiting(site: Path) -> Iterator[Visitor]:
     """Start a site's server, and then its worker. Only one of them may create the tables."""
@@ -103,9 +115,19 @@ def test_the_workers_of_a_site_do_all_that_its_page_says(name: str, tmp_path: Pa
         assert reminder.status == sent.status == "completed"
         assert sent.expires_at == reminder.expires_at
         assert (sent.max_retries, sent.retry_policy.max_seconds) == (50, 300)
-        assert announce("Go", -timedelta(minutes=30)).status == "expired"
+        for begins_at in (
+            f"{queue.now() - timedelta(minutes=30):%Y-%m-%dT%H:%M}",
+            "0001-01-01T00:00",
+            "9999-12-31T23:59",
+            "soon",
+        ):
+            assert visitor.post("/meeting", title="Never", begins_at=begins_at) == "/meeting"
+        assert list(queue.list(task_type="*remind")) == [reminder]
+        late = {"headers": {"label": "Reminder of Go"}, "expires_at": queue.now()}
+        assert queue.wait(queue.resubmit(reminder.id, **late).id, timeout=60).status == "expired"
 
         check_that_only_its_visitor_sees_and_cancels_a_task(visitor, queue)
+        check_that_a_report_keeps_its_link_after_a_resubmit(visitor, queue, report)
 
         queue.schedules.disable("nightly")  # the test may run at three
         due_runs = queue.wait([task.id for task in queue.list(task_type="nightly")], timeout=60)

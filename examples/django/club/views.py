@@ -4,6 +4,7 @@ from django import forms
 from django.contrib import messages
 from django.db import transaction
 from django.shortcuts import redirect, render
+from django.utils import timezone
 from django.views.decorators.http import require_POST
 
 from buquet import CannotCancel
@@ -20,6 +21,13 @@ class Meeting(forms.Form):
     begins_at = forms.DateTimeField(
         label="Begins at (UTC)", widget=forms.DateTimeInput({"type": "datetime-local"})
     )
+
+    def clean_begins_at(self):
+        begins_at = self.cleaned_data["begins_at"]
+        now = timezone.now()
+        if not now < begins_at < now + timedelta(days=3650):
+            raise forms.ValidationError("Choose a time in the next ten years.")
+        return begins_at
 
 
 def index(request):
@@ -56,6 +64,9 @@ def start_report(request):
 
 def show_report(request, task_id):
     task = own_task_or_404(request, task_id)
+    copy_id = task.history[-1].details.get("resubmitted_as")
+    if copy_id and task.outcome != "completed":  # an operator has started the report again
+        return redirect("report", copy_id)
     return render(request, "report.html", {"task": task, "progress": get_queue().progress(task.id)})
 
 

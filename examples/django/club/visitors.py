@@ -25,7 +25,7 @@ def own_tasks(request):
     since = queue.now() - timedelta(hours=1)
     unfinished = queue.list(["pending", "running"], with_headers=own)
     ended = queue.list(
-        ["completed", "failed", "cancelled", "expired"], with_headers=own, since=since
+        ["completed", "failed", "cancelled", "expired", "archived"], with_headers=own, since=since
     )
     by_id = {task.id: task for task in [*unfinished, *ended]}  # a task may end between the lists
     return sorted(by_id.values(), key=lambda task: task.created_at, reverse=True)
