@@ -1,4 +1,9 @@
-"""Decides which of a schedule's stored runs were missed, because its workers were down."""
+"""Decides which of a schedule's stored runs were missed, because its workers were down.
+
+A stored run is missed if no live worker served its type when it fell due. Nothing records each
+worker's downtime, so its start is known in one of two ways. If nobody has planned the schedule,
+`planners_down_since` tells. If others have, they have noted it in `Schedule.unserved_since`.
+"""
 
 from datetime import datetime, timedelta
 from itertools import takewhile
@@ -17,40 +22,30 @@ def overrun(schedule: Schedule, now: datetime) -> timedelta | None:
     return now - first if first and first <= now else None
 
 
-def missed_runs(
+def planners_down_since(
     schedule: Schedule, last_run: Task, now: datetime, usual_ahead: timedelta
-) -> list[datetime]:
-    """Return the due times of the stored runs that fell into downtime, the latest first.
-
-    Runs that were already due when `last_run` was stored have waited for other reasons.
-    """
+) -> datetime | None:
+    """Return when the last run was stored, if planning has stopped since then; else None."""
     late_by = overrun(schedule, now)
     ahead = schedule.planned_until - last_run.created_at
     # Whoever plans further than usual expects long gaps, and may come a little late.
     if late_by is None or late_by < ahead - usual_ahead:
-        return []
-    return list(takewhile(lambda due: due > last_run.created_at, schedule.planned_last()))
+        return None
+    return last_run.created_at
 
 
-def unserved_runs(schedule: Schedule, now: datetime, tolerated: timedelta) -> list[datetime]:
-    """Return the due times of the runs to skip, now that a worker serves the schedule again.
-
-    Other workers or sweepers have kept storing them. A short gap may be a restart, or lie between
-    two bursts, and a single late run is no pile.
-    """
-    since = schedule.unserved_since
-    if since is None or now - since <= tolerated:
-        return []
+def missed_runs(schedule: Schedule, down_since: datetime, now: datetime) -> list[datetime]:
+    """Return the due times of the stored runs to skip after downtime, the latest first."""
 
     def may_start(due: datetime) -> bool:
         deadline = schedule.deadline(due)
-        return due > since and (deadline is None or deadline > now)
+        return due > down_since and (deadline is None or deadline > now)
 
-    piled = list(takewhile(may_start, schedule.back_from(now)))
-    stored = [due for due in piled if due <= schedule.planned_until]
-    if schedule.catch_up is CatchUp.NONE and len(piled) > 1:
-        return stored
-    return [due for due in stored if due != piled[0]]
+    missed = list(takewhile(may_start, schedule.back_from(min(now, schedule.planned_until))))
+    is_latest_stored = overrun(schedule, now) is None
+    # A single run that is merely late starts, even with `catch_up="none"`.
+    keeps_latest = is_latest_stored and (schedule.catch_up is not CatchUp.NONE or len(missed) == 1)
+    return missed[1:] if keeps_latest else missed
 
 
 def may_be_paused(schedule: Schedule, control: Control) -> bool:

@@ -76,12 +76,11 @@ class Planner:
                 if saved is None:
                     return 0
             saved = self._withdraw_outdated(saved, now, until)
-            saved = self._follow_function(saved)
             if saved.schedule.catch_up is not CatchUp.ALL:
-                # Before the new plan is recorded, which erases the only sign of the downtime.
-                self._skip_missed_runs(saved.schedule, now)
+                # Before the new plan is recorded, which erases the only sign of the downtime, and
+                # while the schedule still has the `ttl` of the stored runs.
                 saved = self._track_workers(saved, served_types, now, until)
-            return self._plan(saved, now, until)
+            return self._plan(self._follow_function(saved), now, until)
 
         return sum(act_on_each(plan, self._records.listed(), name="plan"))
 
@@ -103,24 +102,21 @@ class Planner:
         now: datetime,
         until: datetime,
     ) -> SavedSchedule:
-        """Note that a schedule's workers are down. Once one is back, skip the missed runs."""
+        """Note that a schedule's workers are down. Once downtime ends, skip the missed runs."""
         schedule = saved.schedule
         may_be_returning_worker = bool(schedule.unserved_since and self._hooks.workers)
-        if not (may_be_returning_worker or schedule.to_plan(now, until)):  # saves a listing
-            return saved
-        if schedule.task_type not in served_types():
+        must_check = may_be_returning_worker or schedule.to_plan(now, until)  # saves a listing
+        is_unserved = must_check and schedule.task_type not in served_types()
+        is_worker_back = must_check and schedule.unserved_since and not is_unserved
+        cleared = evolve(schedule, unserved_since=None) if schedule.unserved_since else schedule
+        if is_worker_back:
+            self._skip_missed_runs(schedule, now)
+            return self._records.write(cleared, saved.etag) or saved
+        self._skip_missed_runs(cleared, now)  # only a worker's return ends an unserved period
+        if is_unserved and not schedule.unserved_since:
             # This is stored with the plan, so that it takes no write of its own.
-            since = schedule.unserved_since or now
-            return SavedSchedule(evolve(schedule, unserved_since=since), saved.etag)
-        if schedule.unserved_since is None:
-            return saved
-        self._skip_unserved_runs(schedule, now)
-        return self._records.write(evolve(schedule, unserved_since=None), saved.etag) or saved
-
-    def _skip_unserved_runs(self, schedule: Schedule, now: datetime) -> None:
-        missed = downtime.unserved_runs(schedule, now, PLAN_AHEAD)
-        if missed and not downtime.may_be_paused(schedule, self._ledger.control.read()):
-            self._skip_runs(schedule, missed, "it was missed during downtime")
+            return SavedSchedule(evolve(schedule, unserved_since=now), saved.etag)
+        return saved
 
     def _review_removal(
         self, saved: SavedSchedule, workers: Sequence[WorkerRecord], now: datetime
@@ -172,8 +168,7 @@ class Planner:
             new = evolve(new, triggered_id=run.id)
         if old is not None:
             if new.is_active and new.catch_up is not CatchUp.ALL:
-                self._skip_missed_runs(old, now)
-                self._skip_unserved_runs(evolve(old, catch_up=new.catch_up), now)
+                self._skip_missed_runs(evolve(old, catch_up=new.catch_up), now)
             new = self._store_missed_runs(new, old, now)
             new = evolve(new, planned_until=new.takes_over_at(old, now))
             if new.beat and not old.beat:
@@ -191,17 +186,26 @@ class Planner:
         return written
 
     def _skip_missed_runs(self, schedule: Schedule, now: datetime) -> None:
-        """After downtime, cancel the runs that were stored ahead and fell due meanwhile."""
-        if downtime.overrun(schedule, now) is None:
-            return
-        schedule = self._with_unrecorded_runs(schedule)
-        last_due = next(schedule.planned_last(), None)
-        if last_due is None or last_due <= schedule.changed_at:  # this version has stored none
-            return
-        last_run = self._read_run(schedule.batch_id(last_due))
-        missed = downtime.missed_runs(schedule, last_run, now, PLAN_AHEAD) if last_run else []
+        """After downtime, cancel the stored runs that fell due while no worker served them."""
+        down_since = None
+        if downtime.overrun(schedule, now) is not None:
+            schedule = self._with_unrecorded_runs(schedule)
+            down_since = self._planners_down_since(schedule, now)
+        # A short gap may be a restart, or lie between two bursts.
+        if schedule.unserved_since and now - schedule.unserved_since > PLAN_AHEAD:
+            down_since = min(down_since or now, schedule.unserved_since)
+        missed = downtime.missed_runs(schedule, down_since, now) if down_since else []
         if missed and not downtime.may_be_paused(schedule, self._ledger.control.read()):
             self._skip_runs(schedule, missed, "it was missed during downtime")
+
+    def _planners_down_since(self, schedule: Schedule, now: datetime) -> datetime | None:
+        last_due = next(schedule.planned_last(), None)
+        if last_due is None or last_due <= schedule.changed_at:  # this version has stored none
+            return None
+        last_run = self._read_run(schedule.batch_id(last_due))
+        if last_run is None:
+            return None
+        return downtime.planners_down_since(schedule, last_run, now, PLAN_AHEAD)
 
     def _with_unrecorded_runs(self, schedule: Schedule) -> Schedule:
         """Count runs as planned that a planner has stored ahead just before it died."""

@@ -77,7 +77,7 @@ def _(replace, planner, saved, new, now):
     return replace(planner, saved, new, now)
 
 
-add("downtime", "stored runs are never missed", Planner._skip_missed_runs, skip)
+add("downtime", "stored runs are never missed", Planner._planners_down_since, returns(None))
 add(
     "downtime",
     "a suspended worker claims before it plans",
@@ -86,7 +86,9 @@ add(
 )
 
 
-add("downtime", "runs pile up while only sweeps go on", Planner._skip_unserved_runs, skip)
+@wrap("downtime", "runs pile up while only sweeps go on", Planner._skip_missed_runs)
+def _(skip_missed_runs, planner, schedule, now):
+    skip_missed_runs(planner, evolve(schedule, unserved_since=None), now)
 
 
 @wrap("downtime", "a plan is recorded before runs are skipped", Planner._skip_missed_runs)
