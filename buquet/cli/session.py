@@ -21,12 +21,14 @@ from buquet.client.sandbox import is_test_run
 from buquet.core import keys
 from buquet.errors import ConfigurationError, StoreAccessDenied
 from buquet.handlers.options import SubmitOptions
+from buquet.process.caller import caller
 from buquet.process.loading import EXAMPLE_WORKER_PATH, load_worker, require_cwd_exists
 from buquet.store import Store
 from buquet.store.location import SITE_URL_VARIABLE
 from buquet.store.names import full_url_of, redacted, url_of
 from buquet.store.plugins import is_plugin_store, is_plugin_url
 from buquet.store.sqlite.pool import is_missing
+lazy from buquet.worker import Worker
 
 Url = Annotated[
     str | None,
@@ -58,6 +60,8 @@ class Site:
     """Raises an error if the site lacks a store for the command with this name."""
     set_environment: Callable[[], object] = lambda: None
     """Sets the environment variables by which worker processes find the site."""
+    make_worker: Callable[[], Worker] | None = None
+    """Creates the site's worker in this process, without those variables."""
     stored_call: Callable[[Call], Call] = lambda call: call
     """Converts a call of a `django.tasks` function to its stored form."""
     hooks: Callable[[], object] = lambda: None
@@ -112,8 +116,11 @@ class Session:
     @contextmanager
     def queue(self, *, is_new: bool = False, **options: Any) -> Iterator[Queue]:
         """Open the selected queue. Warn if it does not exist yet, unless `is_new` is set."""
-        _set_environment_variable("BUQUET_ENDPOINT_URL", self.endpoint_url)
-        with self._open_queue(options) as queue:
+        if not caller().is_guest:
+            _set_environment_variable("BUQUET_ENDPOINT_URL", self.endpoint_url)
+        elif self.endpoint_url and (self.url or "").startswith("s3:"):
+            options["endpoint_url"] = self.endpoint_url
+        with self._closing(self._open_queue(options)) as queue:
             if not is_new:
                 warn_if_store_has_no_queue(queue.store)
             yield queue
@@ -131,13 +138,25 @@ class Session:
                 _kept = self.site.hooks() if self.site and self.url is None else None
                 yield queue
             return
-        self.set_environment()
-        require_cwd_exists()
-        worker = load_worker(target)
-        with worker.queue as queue:
+        worker = self.load_worker(target)
+        with self._closing(worker.queue) as queue:
             _refuse_memory_url(url_of(queue.store))
             warn_if_store_has_no_queue(queue.store)
             yield queue
+
+    def _closing(self, queue: Queue) -> AbstractContextManager[Queue]:
+        """Close a queue after the block, unless the host's other threads may be using it."""
+        is_shared = caller().is_guest and self.site and self.site.queue is queue
+        return nullcontext(queue) if is_shared else queue
+
+    def load_worker(self, target: str) -> Worker:
+        """Import a worker to use in this process. A guest does so without changing its host."""
+        if not caller().is_guest:
+            self.set_environment()
+        elif self.site and self.site.make_worker and target == self.site.worker:
+            return self.site.make_worker()
+        require_cwd_exists()
+        return load_worker(target)
 
     def _open_queue(self, options: Mapping[str, Any]) -> Queue:
         if self.site and (self.url is None or self.site.has_plugin_store_at(self.url)):
@@ -256,7 +275,7 @@ def with_session[**P](function: Callable[Concatenate[Session, P], None]) -> Call
         session.as_json = session.as_json or as_json
         session.debug = session.debug or debug
         session.quiet = session.quiet or quiet
-        show.set_quiet(session.quiet)
+        caller().is_quiet = session.quiet
         for warning in env_override_warnings(context):
             show.warn(warning)
         session.unset_options = [

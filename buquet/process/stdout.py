@@ -5,9 +5,15 @@ import os
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from typing import Any
+from typing import Any, TextIO
 
 from buquet.core import codec
+from buquet.process.caller import caller
+
+
+def stream() -> TextIO | None:
+    """Return the stream for the present command's output."""
+    return caller().stdout or sys.stdout
 
 
 def print_fields(*fields: Any) -> None:
@@ -17,9 +23,11 @@ def print_fields(*fields: Any) -> None:
         OutputLost: if stdout can't be written. A reader that has gone raises BrokenPipeError.
     """
     with converting_write_errors():
-        if getattr(sys.stdout, "closed", False):
+        output = stream()
+        if getattr(output, "closed", False):
             raise OutputLost("a handler has closed it")
-        print(*fields, sep="\t")
+        if output is not None:  # in one write, since Django's wrapper ends a line after each
+            output.write("\t".join(map(str, fields)) + "\n")
 
 
 def say_json(value: Any, *, on_one_line: bool = False) -> None:
@@ -30,7 +38,7 @@ def say_json(value: Any, *, on_one_line: bool = False) -> None:
 @contextmanager
 def reserved_for_json(is_json: bool) -> Iterator[None]:
     """If `is_json`, redirect stdout to stderr within the block, to keep it free for JSON."""
-    if not is_json or None in (sys.stdout, sys.stderr):
+    if not is_json or caller().is_guest or None in (sys.stdout, sys.stderr):
         yield
         return
     flush()
@@ -47,8 +55,9 @@ def reserved_for_json(is_json: bool) -> Iterator[None]:
 def flush() -> None:
     """Flush stdout, unless a handler has closed it: that flushes, too."""
     with converting_write_errors():
-        if sys.stdout is not None and not getattr(sys.stdout, "closed", False):
-            sys.stdout.flush()
+        output = stream()
+        if output is not None and not getattr(output, "closed", False):
+            output.flush()
 
 
 @contextmanager
@@ -64,6 +73,8 @@ def converting_write_errors() -> Iterator[None]:
 
 def discard_output() -> None:
     """Discard stdout's buffer, so that Python does not complain at exit."""
+    if caller().is_guest:
+        return
     with suppress(OSError, ValueError, AttributeError):
         void = os.open(os.devnull, os.O_WRONLY)
         os.dup2(void, sys.stdout.fileno())
@@ -76,6 +87,6 @@ class OutputLost(Exception):
 
 def escape_unencodable() -> None:
     """Write characters that the terminal's encoding lacks as escapes."""
-    for stream in (sys.stdout, sys.stderr):
-        if isinstance(stream, io.TextIOWrapper):
-            stream.reconfigure(errors="backslashreplace")
+    for output in (sys.stdout, sys.stderr):
+        if isinstance(output, io.TextIOWrapper) and not caller().is_guest:
+            output.reconfigure(errors="backslashreplace")

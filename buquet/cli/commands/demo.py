@@ -13,7 +13,6 @@ from typing import Any
 
 import typer
 from attrs import field, frozen
-from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
@@ -26,6 +25,7 @@ from buquet.core.model import Task, TaskStatus
 from buquet.core.retry import RetryPolicy
 from buquet.errors import PermanentError, RetryableError
 from buquet.handlers.options import SubmitOptions
+from buquet.process.caller import caller
 from buquet.process.exits import FAILED
 from buquet.process.temporary import temporary_folder
 from buquet.system import EXPORT_COMMAND
@@ -224,7 +224,7 @@ def _progress_display() -> Iterator[Callable[[_DemoState], None]]:
                 show.say(f"{snapshot.seconds:4.1f} s  {scene.title:<14}  {scene.caption}: {state}")
 
     if console := show.terminal():
-        with Live(console=console, auto_refresh=False) as live:
+        with show.live(console) as live:
             yield lambda snapshot: live.update(_scene_table(snapshot), refresh=True)
     else:
         yield print_changes
@@ -287,7 +287,8 @@ def _silence_log() -> Iterator[None]:
     """Hide the worker's log: the failures are part of the demo."""
     logger = logging.getLogger("buquet")
     before = logger.level
-    logger.setLevel(logging.CRITICAL)
+    if not caller().is_guest:
+        logger.setLevel(logging.CRITICAL)
     try:
         yield
     finally:

@@ -23,7 +23,6 @@ from buquet.core.schedule import CatchUp, Schedule, why_no_next_run
 from buquet.core.times import fields_as_json, rfc3339
 from buquet.core.timing import last_activity_at
 from buquet.process import stdout
-from buquet.process.loading import load_worker
 
 NEXT_RUNS_SHOWN = 5
 
@@ -208,9 +207,8 @@ def sync(
         with session.queue(is_new=True) as queue:
             _sync_and_report(session, queue, in_file, prune=prune)
         return
-    session.set_environment()
     with stdout.reserved_for_json(session.as_json):
-        worker = load_worker(session.worker(target))
+        worker = session.load_worker(session.worker(target))
     _sync_and_report(session, worker.queue, [*in_file, *worker.declarations()], prune=prune)
 
 

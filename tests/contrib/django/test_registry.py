@@ -297,14 +297,14 @@ def test_schedules_are_saved_listed_and_changed(
     assert "There are no schedules" in capsys.readouterr().err
 
     (line,) = run("buquet_schedule", "sync")
-    assert line == "nightly\tshop.report\tnext at 2100-01-01T03:00:00.000000Z\tUTC"
-    assert run("buquet_schedule", "disable", "nightly") == ["nightly\tshop.report\tdisabled\tUTC"]
+    assert line == "nightly\t0 3 * * *\t2100-01-01T03:00:00Z\tshop.report"
+    assert run("buquet_schedule", "disable", "nightly") == ["nightly: disabled"]
     (task_id,) = run("buquet_schedule", "trigger", "nightly")
     assert queue.get(task_id).task_type == "shop.report"
     with pytest.raises(CommandError, match="use disable"):
         run("buquet_schedule", "delete", "nightly")
     queue.schedules.save("nightly", "shop.report", every=3600)
-    assert run("buquet_schedule", "delete", "nightly") == []
+    assert run("buquet_schedule", "delete", "nightly") == ["nightly: deleted"]
 
 
 @pytest.mark.parametrize(
