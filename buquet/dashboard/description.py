@@ -62,7 +62,9 @@ def warnings(view: View, described: Description, now: datetime) -> Iterator[Mark
 def description_body(view: View, described: Description, now: datetime) -> Markup:
     """Return the fields as a list, followed by a heading for each section."""
     fields = {}
-    sections = {name: _section(view, each) for name, each in described.sections.items() if each}
+    sections = {
+        name: _section(view, name, each) for name, each in described.sections.items() if each
+    }
     for name, value in described.fields.items():
         if value and isinstance(value, Mapping):
             sections[name] = _headers(view, value)
@@ -114,7 +116,7 @@ def _headers(view: View, headers: Mapping[str, str]) -> Markup:
     return widgets.definition_list(shown)
 
 
-def _section(view: View, section: Section) -> Markup:
+def _section(view: View, name: str, section: Section) -> Markup:
     match section:
         case Payload(value) if value is UNREAD:
             link = tag.a("Show it", href=view.request.again(whole="yes"))
@@ -131,7 +133,7 @@ def _section(view: View, section: Section) -> Markup:
             partial = budget.partial_search_warning(view, "Not all parts were read.")
             return markup(
                 tag.p(bar, " ", section.progress) if section.progress else None,
-                None if section.is_exact else partial,
+                partial if name == "parts" and not section.is_exact else None,
                 _lines(view, section),
             )
     return tag.p(section)

@@ -154,7 +154,7 @@ def _refresh_rate_links(page: Page, request: Request) -> Markup | None:
 
 def _route(view: View, parts: Sequence[str]) -> Page | Redirect:
     match parts:
-        case [] | ["pause"]:
+        case []:
             return overview(view)
         case ["tasks"]:
             return tasks(view)
@@ -236,7 +236,7 @@ def _handle_form(view: View, parts: Sequence[str], form: Parameters) -> Page | R
         match parts:
             case ["change"] | ["tasks", _]:
                 return ChangeRequest(view, form).apply()
-            case ["pause"]:
+            case []:
                 return _handle_pause_form(view, form)
             case ["schedules"]:
                 return change_schedule(view, form)

@@ -66,10 +66,10 @@ class View:
         message = tag.p(error, class_="error", id="error") if error else None
         return markup(tag.label(label, field), message)
 
-    def form(self, *content: object, to: str | None = None) -> Markup | None:
+    def form(self, *content: object) -> Markup | None:
         """Return a form that makes a change; None for a read-only viewer.
 
-        By default, it is sent to its own page, so a refusal or a login leads back to that page.
+        It is sent to its own page, so a refusal or a login leads back to that page.
         """
         if not self.request.viewer.may_change:
             return None
@@ -77,7 +77,7 @@ class View:
             self.request.form_fields,
             content,
             method="post",
-            action=self.link(to) if to else self.request.again(),
+            action=self.request.again(),
             class_="change",
         )
 

@@ -170,7 +170,7 @@ def test_read_only_mode_has_no_buttons_and_rejects_changes(
     for url in (*PAGES, f"/queue/tasks/{task.id}"):
         assert 'method="post"' not in browser.open(url).html
     assert cancel(browser, task.id) == 403
-    assert browser.post("/queue/pause", [("do", "pause")]).status == 403
+    assert browser.post("/queue", [("do", "pause")]).status == 403
     assert queue.get(task.id).status == "pending"
     assert not queue.paused()
 

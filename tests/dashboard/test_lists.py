@@ -310,13 +310,13 @@ def test_a_change_that_a_task_does_not_allow_is_explained(browser: Browser, queu
 def test_types_are_paused_and_resumed(browser: Browser, queue: Queue) -> None:
     queue.submit("mail")
 
-    browser.post("/queue/pause", [("do", "pause"), ("type", "mail")])
+    browser.post("/queue", [("do", "pause"), ("type", "mail")])
     assert set(queue.paused()) == {"mail"}
     assert "Resume" in browser.open("/queue").text
 
-    browser.post("/queue/pause", [("do", "pause")])
+    browser.post("/queue", [("do", "pause")])
     assert "Everything is paused" in browser.open("/queue").text
-    browser.post("/queue/pause", [("do", "resume")])
+    browser.post("/queue", [("do", "resume")])
     assert not queue.paused()
 
 
@@ -334,7 +334,7 @@ def test_timed_pause_shows_its_end_and_can_be_made_indefinite(browser, queue, sc
     assert told in page
     assert "Keep paused" in page
 
-    browser.post("/queue/pause", [("do", "pause"), *field])
+    browser.post("/queue", [("do", "pause"), *field])
 
     page = " ".join(browser.open("/queue").text.split())
     assert told not in page
@@ -343,8 +343,8 @@ def test_timed_pause_shows_its_end_and_can_be_made_indefinite(browser, queue, sc
 
 
 def test_a_form_that_was_cut_off_pauses_nothing(browser: Browser, queue: Queue) -> None:
-    assert browser.post("/queue/pause").status == 400
-    assert browser.post("/queue/pause", [("do", "paus")]).status == 400
+    assert browser.post("/queue").status == 400
+    assert browser.post("/queue", [("do", "paus")]).status == 400
     assert not queue.paused()
 
 
@@ -356,7 +356,7 @@ def test_a_pause_is_seen_at_once_though_another_process_shows_the_page(
     assert "Pause mail" in other.open("/queue").html
     clock.advance(seconds=1)
 
-    answer = browser.post("/queue/pause", [("do", "pause"), ("type", "mail")])
+    answer = browser.post("/queue", [("do", "pause"), ("type", "mail")])
 
     assert "Resume mail" in other.open(answer.headers["Location"]).html
 
@@ -417,7 +417,7 @@ def test_last_run_stays_when_a_schedule_changes(browser, queue, clock):
     ("path", "form", "shown"),
     [
         ("schedules", [("name", "gone"), ("do", "trigger")], "There are no schedules."),
-        ("pause", [("type", "no such type!"), ("do", "pause")], "Ready"),
+        ("", [("type", "no such type!"), ("do", "pause")], "Ready"),
         ("change?status=failed", [("do", "cancel")], "Changed since"),
     ],
 )

@@ -1,4 +1,4 @@
-"""Finds tasks by their unique key, and keeps notes by name, for integrations with their own ids.
+"""Finds tasks by their unique key, and keeps notes by name, which is an id of Celery's.
 
 A *note* is a JSON object that belongs to no single task. It is stored as the input of a task that
 is archived from the start. No worker or hook ever sees it, but it is copied and pruned like any
@@ -9,8 +9,10 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
+from buquet.client.submit.unique import celery_batch_id
 from buquet.concurrency.fan_out import act_on_each
 from buquet.core import index, keys, transitions
+from buquet.core.calls import NOTE_TYPE
 from buquet.core.model import Batch, Task, changed
 from buquet.core.transitions import Facts
 from buquet.ledger.ledger import Ledger
@@ -21,20 +23,13 @@ from buquet.store.patience import with_shared_deadline
 Note = dict[str, Any]
 
 
-def first_id_with_key(scope: str, key: str) -> str:
-    """Return the id that the first task with a unique key gets."""
-    return keys.derived_batch_id("unique", scope, key)
-
-
 @with_shared_deadline
-def note_and_task(
-    ledger: Ledger, note_type: str, scope: str, name: str
-) -> tuple[Note, Task | None]:
+def note_and_task(ledger: Ledger, name: str) -> tuple[Note, Task | None]:
     """Return a name's note, and the latest task that has the name as its unique key.
 
     A database reads both with one query. The task's large payloads are read on first use.
     """
-    ids = _note_id(note_type, name), first_id_with_key(scope, name)
+    ids = _note_id(name), celery_batch_id(name)
     found = ledger.recent.load_objects(ids)
     note, with_key = (found[each].batch if each in found else None for each in ids)
     return _content(ledger, note), with_key.tasks[-1] if with_key and with_key.tasks else None
@@ -43,7 +38,7 @@ def note_and_task(
 @with_shared_deadline
 def latest_with_key(ledger: Ledger, scope: str, key: str) -> Task | None:
     """Return the latest task with a unique key. Its large payloads are read on first use."""
-    batch = ledger.batch(first_id_with_key(scope, key))
+    batch = ledger.batch(keys.derived_batch_id("unique", scope, key))
     return batch.tasks[-1] if batch and batch.tasks else None
 
 
@@ -55,31 +50,31 @@ def task_or_none(ledger: Ledger, task_id: str) -> Task | None:
 
 
 @with_shared_deadline
-def read_note(ledger: Ledger, task_type: str, name: str) -> Note:
+def read_note(ledger: Ledger, name: str) -> Note:
     """Return a note, which is empty if nobody has written it."""
-    return _content(ledger, ledger.batch(_note_id(task_type, name)))
+    return _content(ledger, ledger.batch(_note_id(name)))
 
 
 @with_shared_deadline
-def read_notes(ledger: Ledger, task_type: str, names: Sequence[str]) -> list[Note]:
+def read_notes(ledger: Ledger, names: Sequence[str]) -> list[Note]:
     """Return up to a few hundred notes."""
     if not abilities_of(ledger.store).groups_commits:
-        return list(act_on_each(partial(read_note, ledger, task_type), names, name="notes"))
-    ids = [_note_id(task_type, name) for name in names]
+        return list(act_on_each(partial(read_note, ledger), names, name="notes"))
+    ids = [_note_id(name) for name in names]
     found = ledger.load_objects(ids)
     return [_content(ledger, found[each].batch) if each in found else {} for each in ids]
 
 
 @with_shared_deadline
 def edit_note(
-    ledger: Ledger, task_type: str, name: str, edit: Callable[[Note], Note], *, erases: bool = False
+    ledger: Ledger, name: str, edit: Callable[[Note], Note], *, erases: bool = False
 ) -> None:
     """Replace a note with what `edit` returns for it. After a lost race, `edit` is called again.
 
     A large note's old content stays until a prune, since others may be reading it. With `erases`,
     it is deleted now.
     """
-    note_id = _note_id(task_type, name)
+    note_id = _note_id(name)
     replaced_keys: list[str] = []
 
     def edit_batch(batch: Batch, facts: Facts) -> Batch:
@@ -90,19 +85,19 @@ def edit_note(
             return batch
         now = facts.now
         task = batch.task(note_id) or Task(
-            id=note_id, task_type=task_type, created_at=now, available_at=now, updated_at=now
+            id=note_id, task_type=NOTE_TYPE, created_at=now, available_at=now, updated_at=now
         )
         replaced_keys.extend(payload_keys(task))
         written = transitions.write_note(task, facts, input=new)
         return index.with_entry_moved(changed(batch, tasks=(written,)), now, facts.tail)
 
-    ledger.change(note_id, edit_batch, absent=index.new_batch(note_id, task_type))
+    ledger.change(note_id, edit_batch, absent=index.new_batch(note_id, NOTE_TYPE))
     if erases and replaced_keys:
         ledger.store.delete(replaced_keys)
 
 
-def _note_id(task_type: str, name: str) -> str:
-    return keys.derived_batch_id("note", task_type, name)
+def _note_id(name: str) -> str:
+    return keys.derived_batch_id("note", NOTE_TYPE, name)
 
 
 def _content(ledger: Ledger, batch: Batch | None) -> Note:

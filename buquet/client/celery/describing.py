@@ -5,7 +5,7 @@ from typing import Any
 from attrs import evolve
 
 from buquet.client.celery import calls, canvas, states
-from buquet.client.celery.lookup import Call, CeleryLookup, Group, summary
+from buquet.client.celery.lookup import UNSUCCESSFUL, Call, CeleryLookup, Group, summary
 from buquet.client.query.description import (
     UNREAD,
     Badge,
@@ -19,6 +19,8 @@ from buquet.client.query.description import (
 )
 from buquet.core.model import Task, TaskStatus
 from buquet.core.records import Progress
+
+_NO_RESULT = "the app ignores it, or keeps it in its own result backend"
 
 
 def describe_call(task: Task, plain: Description, lookup: CeleryLookup) -> Description:
@@ -51,10 +53,13 @@ def describe_call(task: Task, plain: Description, lookup: CeleryLookup) -> Descr
         Line(id=step.id, text=f"{step} (callback)" if step.is_callback else str(step))
         for step in canvas.later_steps(task)
     ]
+    is_result_due = task.status is TaskStatus.COMPLETED and not (is_join or fields["continued"])
+    result = _result_section(task)
     sections = {
         "last_error": plain.sections["last_error"],
         "call": _call_section(task),
-        "result": _result_section(task),
+        "result": result,
+        "no_result": _NO_RESULT if is_result_due and not result else None,
         "dependencies": plain.sections["dependencies"],
         "needed_by": plain.sections["needed_by"],
         "followed_by": Listing(lines=steps, total=len(steps)) if steps else None,
@@ -83,8 +88,6 @@ def _result_section(task: Task) -> Section | None:
     if calls.is_join(task) or states.is_continued(task):
         return None
     text = states.outcome_text(task)
-    if text is None and task.status is TaskStatus.COMPLETED:
-        return "ignored by the app, or kept in its own result backend"
     return None if text is None else Payload(text, is_text=True)
 
 
@@ -150,11 +153,12 @@ def _parts(group: Group) -> Listing:
         )
         for part in group.parts_by_urgency()
     ]
+    counts = group.counts
     return Listing(
         lines=lines,
         total=group.total,
-        completed=group.counts[TaskStatus.COMPLETED],
-        progress=group.progress,
+        completed=counts[TaskStatus.COMPLETED],
+        remark="".join(f", {counts[each]:,} {each}" for each in UNSUCCESSFUL if counts[each]),
         is_exact=group.is_exact,
     )
 

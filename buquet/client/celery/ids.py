@@ -17,7 +17,6 @@ from buquet.client.celery.canvas import Step
 from buquet.client.submit.unique import CELERY_SCOPE
 from buquet.concurrency.fan_out import act_on_each
 from buquet.core import keys, transitions
-from buquet.core.calls import NOTE_TYPE
 from buquet.core.model import Batch, Task, TaskStatus
 from buquet.core.transitions import Facts, copy_id_of
 from buquet.errors import TaskNotFound
@@ -36,17 +35,12 @@ class Record(NamedTuple):
 
 def read(ledger: Ledger, celery_id: str) -> Record:
     """Return what is stored about an id."""
-    note, with_key = by_name.note_and_task(ledger, NOTE_TYPE, CELERY_SCOPE, celery_id)
+    note, with_key = by_name.note_and_task(ledger, celery_id)
     task = by_name.task_or_none(ledger, note["tasks"][-1]) if "tasks" in note else None
     task = task or with_key
     if not (task or keys.is_random_uuid(celery_id)):  # a schedule's run has buquet's own id
         task = by_name.task_or_none(ledger, celery_id)
     return Record(task and _latest_copy(ledger, task), note)
-
-
-def read_note(ledger: Ledger, celery_id: str) -> Note:
-    """Return an id's note, which is usually empty."""
-    return by_name.read_note(ledger, NOTE_TYPE, celery_id)
 
 
 def _latest_copy(ledger: Ledger, task: Task) -> Task:
@@ -155,4 +149,4 @@ def _note_revocation(ledger: Ledger, celery_id: str, reason: str, fields: Note) 
         state_of = [task.id, task.version] if task else None
         return note | fields | {"id": celery_id, "state": state, "state_of": state_of}
 
-    by_name.edit_note(ledger, NOTE_TYPE, celery_id, revoked)
+    by_name.edit_note(ledger, celery_id, revoked)

@@ -21,11 +21,11 @@ from buquet.core.calls import TRIGGER_PREFIX
 from buquet.core.model import Task, TaskStatus, without_unread_payloads
 from buquet.errors import DamagedObject
 from buquet.ledger.ledger import Ledger
-lazy from buquet.client.celery import calls, ids
+lazy from buquet.client.celery import by_name, calls, ids
 lazy from buquet.client.celery.calls import as_dict, as_list, is_join, unpacked
 lazy from buquet.client.celery.ids import Record
 
-_UNSUCCESSFUL = (TaskStatus.FAILED, TaskStatus.EXPIRED, TaskStatus.CANCELLED)
+UNSUCCESSFUL = (TaskStatus.FAILED, TaskStatus.EXPIRED, TaskStatus.CANCELLED)
 
 
 @frozen(kw_only=True)
@@ -78,7 +78,7 @@ class Call:
         if noted := states.STATUS_BY_FINAL_STATE.get(self.state.get("status", "")):
             return noted
         outcome = self.sender.outcome if self.sender else None
-        return outcome if outcome in _UNSUCCESSFUL else None
+        return outcome if outcome in UNSUCCESSFUL else None
 
     @property
     def text(self) -> str:
@@ -90,7 +90,7 @@ class Call:
     @property
     def error(self) -> str | None:
         """Why the call has ended without a result, if it has."""
-        if self.status not in _UNSUCCESSFUL:
+        if self.status not in UNSUCCESSFUL:
             return None
         if self.task is None and self.state:
             return states.result_text(self.state)
@@ -112,8 +112,6 @@ class Group:
     id: str
     calls: Sequence[Call]
     """The parts that were read."""
-    task: None = None
-    """A group is never sent as one task."""
     total: int
     own_task: Task | None = None
     """The latest task of the chord's join, if this is a header."""
@@ -133,25 +131,16 @@ class Group:
     @property
     def status(self) -> TaskStatus:
         """The status that needs the most attention among the parts."""
-        ranked = (*_UNSUCCESSFUL, TaskStatus.RUNNING, TaskStatus.PENDING)
+        ranked = (*UNSUCCESSFUL, TaskStatus.RUNNING, TaskStatus.PENDING)
         counts = self.counts
         rest = TaskStatus.COMPLETED if self.is_exact else TaskStatus.PENDING
         return next((status for status in ranked if counts[status]), rest)
-
-    @property
-    def progress(self) -> str:
-        """A text such as `3 of 5 completed, 1 failed`."""
-        counts = self.counts
-        start = "" if self.is_exact else "at least "
-        words = [f"{start}{counts[TaskStatus.COMPLETED]:,} of {self.total:,} completed"]
-        words += [f"{counts[status]:,} {status}" for status in _UNSUCCESSFUL if counts[status]]
-        return ", ".join(words)
 
     def parts_by_urgency(self) -> list[Call]:
         """Return the parts that have failed, then the unfinished parts, and then the others."""
 
         def rank(part: Call) -> tuple[bool, bool]:
-            return part.status not in _UNSUCCESSFUL, part.status is TaskStatus.COMPLETED
+            return part.status not in UNSUCCESSFUL, part.status is TaskStatus.COMPLETED
 
         return sorted(self.calls, key=rank)
 
@@ -216,7 +205,7 @@ class CeleryLookup:
 
     def noted_state(self, task: Task) -> State:
         """Read the state that was stored for a call from outside it, or that was too large."""
-        note = ids.read_note(self._ledger, calls.id_of(task) or task.id)
+        note = by_name.read_note(self._ledger, calls.id_of(task) or task.id)
         return states.state_in(note.get("state"))
 
     def join_before(self, task: Task) -> Task | None:
@@ -229,7 +218,7 @@ class CeleryLookup:
         join = ids.latest_join(self._ledger, join)
         group_id = canvas.header_id_of(join)
         parts = canvas.parts_of_join(join)
-        added = as_dict(ids.read_note(self._ledger, group_id).get("added"))
+        added = as_dict(by_name.read_note(self._ledger, group_id).get("added"))
         parts += canvas.parts_in([unpacked(each).get("result") for each in added.values()])
         return evolve(self._group(group_id, parts, {}), own_task=join)
 

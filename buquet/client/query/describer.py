@@ -24,7 +24,6 @@ from buquet.client.query.description import (
 from buquet.client.query.inspector import Inspector
 from buquet.client.query.listing import CACHED_BATCHES
 from buquet.client.query.stats import LateCount
-from buquet.client.query.tree import Node
 from buquet.core import keys, records, texts, timing
 from buquet.core.backlog import is_late
 from buquet.core.calls import describe_type, shown_input
@@ -103,7 +102,7 @@ class Describer:
                 "output": _payload(shown, "output")
                 if has_output or "output" in task.apart
                 else None,
-                "dependencies": _dependencies(self.inspector.tree(task)),
+                "dependencies": self.inspector.tree(task),
                 "needed_by": self._dependents(task),
             },
             notices=notices,
@@ -224,28 +223,17 @@ def _payload(task: Task, name: str) -> Section:
     return Payload(shown_input(value) if name == "input" else value)
 
 
-def _dependencies(node: Node) -> Listing | None:
-    if not node.total:
+def _tree_as_json(listing: Listing | None) -> dict[str, Any] | None:
+    if listing is None:
         return None
-    lines = [
-        evolve(Line.of(child.task), dependencies=_dependencies(child))
-        if child.task
-        else Line(id=child.id, status="gone")
-        for child in node.children
-    ]
-    progress = node.progress if lines else f"{node.total:,}, not shown"
-    return Listing(lines=lines, total=node.total, completed=node.completed, progress=progress)
-
-
-def _tree_as_json(node: Node) -> dict[str, Any] | None:
     tasks = [
         {
-            "id": child.id,
-            "name": child.task.name if child.task else None,
-            "status": child.task.status if child.task else None,
-            "dependencies": _tree_as_json(child),
+            "id": line.id,
+            "name": line.task.name if line.task else None,
+            "status": line.task.status if line.task else None,
+            "dependencies": _tree_as_json(line.dependencies),
         }
-        for child in node.children
+        for line in listing.lines
     ]
-    counts = {"total": node.total, "completed": node.completed, "is_exact": node.is_exact}
-    return {**counts, "tasks": tasks} if node.total else None
+    counts = {"total": listing.total, "completed": listing.completed, "is_exact": listing.is_exact}
+    return {**counts, "tasks": tasks}

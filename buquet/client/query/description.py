@@ -66,12 +66,22 @@ class Listing:
     lines: Sequence[Line]
     total: int
     completed: int | None = None
-    progress: str = ""
-    """A text such as `3 of 5 completed`."""
     is_exact: bool = True
-    """False if a longer search may find out more."""
+    """Whether every status is known. If not, `completed` is a lower bound."""
+    remark: str = ""
+    """A text such as `, 1 failed`."""
     has_more: bool = False
     """Whether there are more than `total`."""
+
+    @property
+    def progress(self) -> str:
+        """A text such as `3 of 5 completed`; empty for lines that aren't awaited."""
+        if self.completed is None:
+            return ""
+        if not self.lines:
+            return f"{self.total:,}, not shown"
+        start = "" if self.is_exact else "at least "
+        return f"{start}{self.completed:,} of {self.total:,} completed{self.remark}"
 
 
 @frozen

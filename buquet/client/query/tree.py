@@ -3,8 +3,9 @@
 from functools import cache, partial
 from itertools import islice
 
-from attrs import frozen
+from attrs import evolve
 
+from buquet.client.query.description import Line, Listing
 from buquet.client.query.listing import read_batch
 from buquet.client.query.read_ahead import read_each
 from buquet.core import id_runs
@@ -22,34 +23,6 @@ MAX_NODES = 50
 MAX_DEPTH = 5
 
 
-@frozen
-class Node:
-    """A task and some of its dependencies: the failed first, then the unfinished."""
-
-    id: str
-    task: Task | None
-    """The task; None if it was pruned, or can't be read."""
-    total: int = 0
-    """The number of the task's dependencies. It is also 0 for a completed or missing dependency,
-    whose own dependencies are not read."""
-    completed: int = 0
-    is_exact: bool = True
-    """Whether the status of every dependency is known. If not, `completed` is a lower bound."""
-    children: tuple[Node, ...] = ()
-
-    @property
-    def omitted_count(self) -> int:
-        """How many dependencies are not among the children."""
-        return self.total - len(self.children)
-
-    @property
-    def progress(self) -> str:
-        """A text such as `3 of 5 completed`."""
-        return (
-            f"{'' if self.is_exact else 'at least '}{self.completed:,} of {self.total:,} completed"
-        )
-
-
 class TreeReader:
     """Reads the dependency tree of one task, limited in depth, size and number of reads."""
 
@@ -59,9 +32,11 @@ class TreeReader:
         self._read = cache(partial(read_batch, ledger))
         self._nodes_left = MAX_NODES
 
-    def node(self, task: Task, depth: int = 0) -> Node:
-        """Read a task's dependencies, and recurse into the uncompleted ones."""
+    def dependencies(self, task: Task, depth: int = 0) -> Listing | None:
+        """List a task's failed dependencies first, and recurse into the uncompleted ones."""
         runs = list(id_runs.by_batch(self._needs(task)).items())
+        if not runs:
+            return None
         sizes = [sum(1 for _ in id_runs.unpack(own)) for _, own in runs]
         # The batches before the cursor have completed, or the task would not be waiting.
         is_strict = task.on_dependency_failure != "run"
@@ -80,19 +55,18 @@ class TreeReader:
         shown = list(islice(order, min(MAX_DEPENDENCIES_SHOWN, self._nodes_left)))
         self._nodes_left -= len(shown)
         completed = sum(sizes[:start]) + sum(map(_has_completed, found.values()))
-        return Node(
-            task.id,
-            task,
+        return Listing(
+            lines=[self._line(each, found[each], depth + 1) for each in shown],
             total=sum(sizes),
             completed=sum(sizes) if are_done else completed,
             is_exact=are_done or start + reads >= len(runs),
-            children=tuple(self._child(each, found[each], depth + 1) for each in shown),
         )
 
-    def _child(self, task_id: str, task: Task | None, depth: int) -> Node:
-        if task is None or _has_completed(task):
-            return Node(task_id, task)
-        return self.node(task, depth)
+    def _line(self, task_id: str, task: Task | None, depth: int) -> Line:
+        if task is None:  # it was pruned, or can't be read
+            return Line(id=task_id, status="gone")
+        below = None if _has_completed(task) else self.dependencies(task, depth)
+        return evolve(Line.of(task), dependencies=below)
 
 
 def _has_completed(task: Task | None) -> bool:

@@ -623,6 +623,7 @@ def test_id_of_a_triggered_entry_leads_to_its_call(make_app, sqlite_queue, cli, 
     app.worker.run(burst=True)
     trigger = app.queue.schedules.trigger("nightly")
     assert "status: pending" in cli("status", trigger.id).stdout
+    assert cli("submit", "--type", "mail", "--depends-on", trigger.id).exit_code == 0
 
     app.worker.drain()
 
