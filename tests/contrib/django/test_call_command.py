@@ -80,6 +80,7 @@ def test_command_leaves_its_process_alone(command, tmp_path, monkeypatch):
 
 def test_commands_in_several_threads_keep_their_output_apart(queue, monkeypatch, capsys):
     tasks = [thumbnail.submit(number) for number in range(2)]
+    before = process_state()
     both_are_running = Barrier(2, timeout=30)
     monkeypatch.setattr(
         "buquet.cli.session.warn_if_store_has_no_queue", lambda _: both_are_running.wait()
@@ -91,6 +92,7 @@ def test_commands_in_several_threads_keep_their_output_apart(queue, monkeypatch,
     for task, other, (stdout, _) in zip(tasks, reversed(tasks), outputs, strict=True):
         assert task.id in stdout
         assert other.id not in stdout
+    assert process_state() == before
     assert capsys.readouterr() == ("", "")
 
 

@@ -5,10 +5,9 @@ from datetime import timedelta
 from functools import cached_property
 from typing import Any
 
-import typer
 from django.core.management.base import CommandParser
 
-from buquet.cli.app import app
+from buquet.cli.app import app, build_command
 from buquet.cli.options import split_names
 from buquet.contrib.django.management.base import QueueCommand
 
@@ -22,8 +21,7 @@ class Alias(QueueCommand):
     @cached_property
     def options(self) -> dict[str, Any]:
         """The command line's own declarations of the options, by name."""
-        program: Any = typer.main.get_command(app)
-        declared = program.commands[self.command].params
+        declared = build_command(app).commands[self.command].params
         return {each.name: each for each in declared if each.name in self.option_names}
 
     def add_arguments(self, parser: CommandParser) -> None:
