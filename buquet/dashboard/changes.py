@@ -326,8 +326,17 @@ class ChangeRequest:
             report = queue.change_many(self._name, ids, **options)
         if self._name == "expire":  # these tasks are the result, not a side effect
             expired_ids.difference_update(ids)
+            report = self._with_cascaded(report)
         self._expired_count += len(expired_ids)
         return report
+
+    def _with_cascaded(self, report: ChangeReport) -> ChangeReport:
+        """Count a task as expired if the expiry of its dependency got to it a moment earlier."""
+        refused = report.errors.keys() & self._counted.versions
+        found = read_tasks(self._view.queue, refused)
+        expired = {task.id: task for task in found if task.status is TaskStatus.EXPIRED}
+        errors = {key: error for key, error in report.errors.items() if key not in expired}
+        return ChangeReport(changed=(*report.changed, *expired.values()), errors=errors)
 
     def _continue_form(self, left: Sequence[str] | None, done: Collection[str]) -> Markup | None:
         return self._view.form(

@@ -90,3 +90,21 @@ def test_confirmation_counts_the_dependents_that_a_replay_can_include(browser, q
 
     assert "Replay 2 dependents too Replay 2 tasks" in asked.text
     assert "4 tasks replayed" in result.text
+
+
+def test_task_that_expires_with_its_dependency_counts_as_expired(
+    browser, queue, clock, monkeypatch
+):
+    first = queue.submit("job")
+    second = queue.submit("job", depends_on=first.id)
+    change_many = queue.change_many
+
+    def expire_and_cascade(*arguments, **options):
+        change_many("expire", [second.id])  # as the cascade does if its thread is faster
+        clock.advance(1)
+        return change_many(*arguments, **options)
+
+    asked = browser.open(f"/queue/change?which=selected&do=expire&id={first.id}&id={second.id}")
+    monkeypatch.setattr(queue, "change_many", expire_and_cascade)
+
+    assert "2 tasks expired Back" in browser.post("/queue/change", fields(asked)).text
