@@ -166,7 +166,7 @@ class CrashWaits:
     suspects: Suspects
     head_start: HeadStart
     holds_recovered_tasks: bool = field(default=False, init=False)
-    """Whether the head start also holds back the tasks that have been through only one crash."""
+    """Whether the head start also holds back the tasks with only one crash, as in a burst."""
     _has_listed_index: bool = field(default=False, init=False)
 
     def startable(self, tasks: Sequence[Task]) -> Sequence[Task]:
@@ -201,7 +201,7 @@ class CrashWaits:
 
     def _seconds_for_recovered_task(self, task: Task) -> float:
         """Return how long a burst holds back a task with only one crash, or its batch."""
-        # Until `index_listed` has decided, a recovered task's whole batch waits with it.
+        # Until a listing shows whether other tasks can expire, the batch's other tasks wait too.
         is_held = self.holds_recovered_tasks and (task.lost_count or not self._has_listed_index)
         # A task with a near deadline goes first, since it wouldn't outlast another crash.
         if is_held and self._can_spare(task, MAX_HEAD_START_SECONDS):

@@ -99,7 +99,7 @@ class Lane:
     _refilled_tenants: Collection[str] = ()
     """The tenants whose entries were truncated when the last refill began."""
     rows_per_tenant: int = 0
-    """How many rows a tenant was left with when the lane was last truncated."""
+    """How many rows each tenant kept when the lane was last truncated; 0 if it had only one."""
 
     @property
     def cut(self) -> EntrySortKey | None:

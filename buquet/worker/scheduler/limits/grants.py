@@ -46,6 +46,10 @@ MAX_LIMIT_READS_PER_POLL = 100
 """How many limit keys without a free slot are read again per `poll_max`, at most, to see whether
 they have room. Without a bound, the reads would grow with the number of keys that peers hold."""
 
+MAX_STARTS = 1000
+REQUESTS_PER_TASK = 4
+"""About how many requests keep a task's thread busy, each taken to be as slow as a write."""
+
 MAX_REMEMBERED_FULL_LIMITS = 200_000
 """How many limit keys with a used-up rate a worker remembers at most. It remembers them even if no
 task waits, to save a read later."""
@@ -316,7 +320,7 @@ class Grants:
         """
         if not grant.lacks_starts(now):
             return []
-        # On a slow store, a start must not lapse before the write returns.
+        # On a slow store, the write may use up only a quarter of the first start's validity.
         earliest_start = now + max(self._write_seconds - RESERVED_START_VALID_SECONDS / 4, 0)
         startable_tasks = demand.startable_tasks
         threads = self.threads
@@ -324,8 +328,9 @@ class Grants:
             startable_tasks = min(startable_tasks, slots - grant.used_slots)
             threads = min(threads, slots)
         # Each round of its threads falls this much further behind the reserved times.
-        lag_per_round = demand.seconds + 4 * self._write_seconds - threads * grant.spacing
-        usable_starts = min(demand.tasks, RATE_RESERVATION_SECONDS / grant.spacing, 1000)
+        round_seconds = demand.seconds + REQUESTS_PER_TASK * self._write_seconds
+        lag_per_round = round_seconds - threads * grant.spacing
+        usable_starts = min(demand.tasks, RATE_RESERVATION_SECONDS / grant.spacing, MAX_STARTS)
         if lag_per_round > 0:  # stop before the lag uses up half of a start's validity
             rounds = RESERVED_START_VALID_SECONDS / 2 // lag_per_round
             usable_starts = min(usable_starts, startable_tasks + threads * rounds)
