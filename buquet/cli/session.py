@@ -47,6 +47,8 @@ Debug = Annotated[bool, flag("--debug", "Show the traceback of an error, and log
 Call = tuple[str, Any, SubmitOptions]
 """A task to submit: its type, input and options."""
 
+type WorkerFactory = Callable[[], Worker]  # attrs would evaluate an annotation, and so import it
+
 
 @frozen
 class Site:
@@ -60,7 +62,7 @@ class Site:
     """Raises an error if the site lacks a store for the command with this name."""
     set_environment: Callable[[], object] = lambda: None
     """Sets the environment variables by which worker processes find the site."""
-    make_worker: Callable[[], Worker] | None = None
+    make_worker: WorkerFactory | None = None
     """Creates the site's worker in this process, without those variables."""
     stored_call: Callable[[Call], Call] = lambda call: call
     """Converts a call of a `django.tasks` function to its stored form."""
