@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar, copy_context
 from functools import partial
-from itertools import count
 
 from buquet.concurrency.hosts import is_caller_in_atomic, is_in_atomic_block
 from buquet.concurrency.threads import new_thread, take_each
@@ -29,7 +28,6 @@ class Parts:
     """
 
     def __init__(self, store_calls: StoreCalls) -> None:
-        self.positions = count()
         self._store_calls = store_calls
         self._calls: list[Call] = []
         self._chunks: deque[list[Call]] = deque()

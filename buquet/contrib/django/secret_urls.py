@@ -5,7 +5,6 @@ Those list the `repr` of each setting, and hide only the settings whose names lo
 
 from django.conf import settings
 
-from buquet.contrib.django.queues import configured_backends
 from buquet.store.names import redacted
 
 
@@ -20,7 +19,7 @@ class SecretUrl(str):
 
 def hide_passwords() -> None:
     """Replace the URLs in `TASKS`, and a setting `BUQUET_URL`, if they have credentials."""
-    for backend in configured_backends().values():
+    for backend in settings.TASKS.values():
         options = backend.get("OPTIONS")
         if isinstance(options, dict) and _has_credentials(options.get("url")):
             options["url"] = SecretUrl(options["url"])
