@@ -27,8 +27,5 @@ def worker_argument(placeholder: str) -> str:
 @contextmanager
 def using_program(name: str) -> Iterator[None]:
     """Make hints name a program. An outer block wins, since it knows the user's command line."""
-    token = _program.set(_program.get(name))
-    try:
+    with _program.set(_program.get(name)):
         yield
-    finally:
-        _program.reset(token)

@@ -38,8 +38,5 @@ def caller() -> Caller:
 @contextmanager
 def called_by(new_caller: Caller) -> Iterator[None]:
     """Run the block's command for this caller."""
-    token = _current.set(new_caller)
-    try:
+    with _current.set(new_caller):
         yield
-    finally:
-        _current.reset(token)

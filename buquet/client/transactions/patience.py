@@ -100,8 +100,7 @@ class _Attempt:
     """A call to the store. Its time starts again with each write, since it may take dozens."""
 
     def __init__(self, queue: Queue, seconds: float) -> None:
-        self._intake = queue.intake
-        self._observers = queue.ledger.observers
+        self._queue = queue
         self._seconds = seconds
         self._ends_at = _clock.monotonic() + seconds
 
@@ -116,10 +115,7 @@ class _Attempt:
             if threading.get_ident() == thread_id:
                 self._ends_at = _clock.monotonic() + self._seconds
 
-        self._observers.append(note_write)
-        try:
+        with self._queue.ledger.observed_by(note_write):
             answer = store_call()
-        finally:
-            self._observers.remove(note_write)
-        self._intake.store_stalled_at = -math.inf
+        self._queue.intake.store_stalled_at = -math.inf
         return answer

@@ -1,8 +1,8 @@
 """Finds the sessions of SQLAlchemy that the current thread is using."""
 
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import AbstractContextManager, suppress
 from contextvars import ContextVar
 from inspect import getattr_static
 from threading import get_ident
@@ -44,14 +44,9 @@ scoped_session.registry = property(  # type: ignore[assignment, misc]
 )
 
 
-@contextmanager
-def on_discovery(discover: Discover) -> Iterator[None]:
+def on_discovery(discover: Discover) -> AbstractContextManager[object]:
     """Call a function before a block's first use of a `scoped_session` that was unknown so far."""
-    token = _discover.set(_discover.get() or discover)  # the outermost block has the real caller
-    try:
-        yield
-    finally:
-        _discover.reset(token)
+    return _discover.set(_discover.get() or discover)  # the outermost block has the real caller
 
 
 def scoped_session_of(db: object) -> scoped_session[Any] | None:
