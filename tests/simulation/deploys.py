@@ -9,7 +9,7 @@ from unittest import mock
 from attrs import define, evolve, field
 
 from buquet import Registry
-from buquet.client.schedules.schedules import Periodic
+from buquet.client.schedules import Periodic
 from buquet.core import keys
 from buquet.core.codec import decode_schedule
 from buquet.ledger.worker_records import WorkerRecords

@@ -10,7 +10,7 @@ import threading
 import pytest
 
 from buquet import ConfigurationError, PermanentError, Registry, Worker, WorkerStopping, connect
-from buquet.client.schedules.schedules import Periodic
+from buquet.client.schedules import Periodic
 from buquet.worker import worker as worker_module
 from buquet.worker.timer import Timer
 from tests.support.processes import await_true

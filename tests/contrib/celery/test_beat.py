@@ -10,7 +10,7 @@ from celery.beat import BeatLazyFunc
 from celery.schedules import BaseSchedule, crontab, schedstate
 
 from buquet import Queue, StoreUnavailable, StoreUnclear, Sweeper
-from buquet.client.schedules.schedules import Periodic
+from buquet.client.schedules import Periodic
 from buquet.clock import EPOCH
 from buquet.contrib.celery import beat
 from buquet.contrib.celery.scheduler import Scheduler
