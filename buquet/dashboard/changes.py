@@ -11,6 +11,7 @@ from buquet.client.change.actions import action_named
 from buquet.client.change.resubmit import ORIGINAL_TTL
 from buquet.client.change.update import ChangeReport, expired_notice
 from buquet.client.query.selection import Selection
+from buquet.client.queue import Queue
 from buquet.core import keys, texts
 from buquet.core.model import Task, TaskStatus
 from buquet.core.times import later, parse_duration, rfc3339
@@ -51,6 +52,7 @@ ARCHIVE_NOTE = (
 
 MAX_ERRORS_SHOWN = MAX_TASKS_COUNTED
 MAX_LINKS_SHOWN = 50
+MAX_DEPENDENTS_COUNTED = 100
 
 _ANY_DEADLINE = timedelta(days=1)
 """Stands in a dry run for the deadline that the user has yet to enter."""
@@ -102,6 +104,8 @@ class ChangeRequest:
         counted, left_out = self._count(found)
         choices = [(counted, "")]
         notices = [self._selection.notice, self._copies_notice(found, counted)]
+        if self._action.ends_tasks:
+            notices.append(self._cascade_notice(counted))
         if overdue := self._overdue(found.values()):
             with_deadline, left_out = self._count(found, ttl=_ANY_DEADLINE)
             if len(with_deadline.versions) > len(counted.versions):
@@ -167,11 +171,25 @@ class ChangeRequest:
     def _count_dependents(self, counted: Counted) -> int:
         """Return how many more tasks a replay changes if it includes the dependents."""
         queue = self._view.queue
-        # Only a batch with marks has dependents, and the dry run reads its batches one by one.
-        marked = {batch.id for batch in read_batches(queue, counted.versions) if batch.marks}
-        ids = [each for each in counted.versions if keys.batch_id_of_task(each) in marked]
+        ids = _ids_with_dependents(queue, counted.versions)
         report = queue.replay_many(ids, dry_run=True, dependents=True, ttl=_ANY_DEADLINE)
         return sum(task.id not in counted.versions for task in report.changed)
+
+    def _cascade_notice(self, counted: Counted) -> str:
+        """Say how many other tasks end with the counted ones, since they depend on them."""
+        queue = self._view.queue
+        ending = set(counted.versions)
+        level = _ids_with_dependents(queue, ending)
+        while level and len(ending) < len(counted.versions) + MAX_DEPENDENTS_COUNTED:
+            found = queue.inspector.dependents(*level)
+            strict = (task for task in found if task.on_dependency_failure != "run")
+            new = (task.id for task in strict if task.is_waiting and task.id not in ending)
+            level = list(islice(new, MAX_DEPENDENTS_COUNTED))
+            ending.update(level)
+        number = len(ending) - len(counted.versions)
+        dependents = texts.count(number, "dependent task")
+        more = " or more" if level or self._has_uncounted else ""
+        return f"This also ends {dependents}{more}." if number else ""
 
     def _overdue(self, tasks: Iterable[Task]) -> list[Task]:
         """Return the tasks that a replay refuses unless they get a new deadline."""
@@ -376,6 +394,12 @@ class ChangeRequest:
                 tag.p(back),
             ),
         )
+
+
+def _ids_with_dependents(queue: Queue, task_ids: Collection[str]) -> list[str]:
+    """Leave out the tasks that can't have dependents, whose batches would be read one by one."""
+    marked = {batch.id for batch in read_batches(queue, task_ids) if batch.marks}
+    return [each for each in task_ids if keys.batch_id_of_task(each) in marked]
 
 
 def _state_in_words(task: Task) -> str:

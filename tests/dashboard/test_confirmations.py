@@ -108,3 +108,31 @@ def test_task_that_expires_with_its_dependency_counts_as_expired(
     monkeypatch.setattr(queue, "change_many", expire_and_cascade)
 
     assert "2 tasks expired Back" in browser.post("/queue/change", fields(asked)).text
+
+
+def test_refused_confirmation_keeps_all_its_tasks(browser, queue):
+    ids = "".join(f"&id={task_id}" for task_id in fail_tasks(queue, 1, 2, 3))
+    asked = browser.open(f"/queue/change?which=selected&do=resubmit{ids}")
+
+    [form] = asked.elements("form")
+    refused = browser.post(form["action"], [("ttl", "soon"), *fields(asked)])
+
+    assert refused.status == 400
+    assert "Resubmit 3 tasks?" in refused.text
+
+
+@pytest.mark.parametrize("action", ["cancel", "expire"])
+def test_confirmation_counts_the_dependents_that_end_too(browser, queue, action):
+    first = queue.submit("job")
+    ticked = queue.submit("job", depends_on=first.id)
+    second = queue.submit("job", depends_on=first.id)
+    queue.submit("job", depends_on=[second.id, ticked.id])
+    cleanup = queue.submit("job", depends_on=first.id, on_dependency_failure="run")
+    queue.submit("job", depends_on=cleanup.id)
+    queue.cancel(queue.submit("job", depends_on=first.id).id)
+
+    asked = browser.open(f"/queue/change?which=selected&do={action}&id={first.id}&id={ticked.id}")
+    browser.post("/queue/change", fields(asked))
+
+    assert "This also ends 2 dependent tasks." in asked.text
+    assert len(list(queue.list("pending"))) == 2
