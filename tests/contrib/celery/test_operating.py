@@ -615,6 +615,20 @@ def test_last_run_of_a_triggered_entry_is_its_call(make_app):
     assert call.id in open_page(queue_without_app(app), "/schedules").html
 
 
+def test_triggered_call_names_the_user(make_app):
+    app = make_app(beat_schedule={"nightly": {"task": "fail", "schedule": 86400}})
+    declare_tasks(app)
+    app.worker.run(burst=True)
+    operator = queue_without_app(app)
+    operator.ledger.by = "boss"
+
+    operator.schedules.trigger("nightly")
+    app.worker.drain()
+
+    [call] = app.queue.list("failed")
+    assert call.history[0].by == "boss"
+
+
 @pytest.mark.parametrize("options", [{}, {"task_id": "the-night"}])
 def test_id_of_a_triggered_entry_leads_to_its_call(make_app, sqlite_queue, cli, options):
     entry = {"task": "fail", "schedule": 86400, "options": options}
