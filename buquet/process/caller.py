@@ -17,6 +17,8 @@ class Caller:
     """What differs between commands that run in the same process."""
 
     is_guest: bool = False
+    has_own_logging: bool = False
+    """Whether to leave logging alone, as a guest does in any case."""
     stdout: TextIO | None = None
     """Takes the place of `sys.stdout`, which other threads may be using."""
     stderr: TextIO | None = None

@@ -10,11 +10,12 @@ from io import StringIO
 from threading import Barrier
 
 import pytest
-from django.core.management import CommandError, call_command
+from django.core.management import CommandError, ManagementUtility, call_command
 from django.core.management.base import OutputWrapper
 from django.test import override_settings
 
 from buquet.contrib.django import get_queue
+from buquet.process.caller import Caller
 from buquet.store import MemoryStore
 from tests.contrib.django.project.settings import BACKEND
 from tests.contrib.django.project.shop.tasks import thumbnail
@@ -126,3 +127,16 @@ def test_prune_refuses_an_empty_list_of_statuses(queue):
         call_command("buquet_prune", older_than="7d", status=[])
 
     assert len(json.loads(run("list", "--json")[0])) == 1
+
+
+def test_alias_leaves_logging_to_the_site_on_the_command_line_too(monkeypatch):
+    """Otherwise cron would mail the INFO lines of hooks, and the site's log would lose ours."""
+    monkeypatch.setattr("buquet.process.caller._PROCESS", Caller())
+    monkeypatch.setattr(logging.getLogger("buquet"), "level", logging.NOTSET)
+    before = process_state()["logging"]
+
+    with pytest.raises(SystemExit) as end:
+        ManagementUtility(["manage.py", "buquet_sweep", "--skip-checks"]).execute()
+
+    assert not end.value.code
+    assert process_state()["logging"][:2] == before[:2]

@@ -21,6 +21,7 @@ class Command(Alias):
     """An alias of `buquet worker`. Under `call_command`, the worker runs in the calling thread."""
 
     help = "Run your project's tasks until SIGTERM or Ctrl-C."
+    leaves_logging_alone = False
     command = "worker"
     option_names = _HINTS.keys() - {"target"}
 
