@@ -1,6 +1,7 @@
 """Contestants, and races between them: each is run as a process of its own, one after another."""
 
 import json
+import os
 import subprocess
 import sys
 from collections.abc import Sequence
@@ -75,6 +76,7 @@ def race(contestants: Sequence[Contestant], tasks: int, settings: Settings) -> T
     for number in range(settings.runs):
         for each in contestants:
             print(f"run {number + 1} of {settings.runs}: {each.name}", file=sys.stderr)
+            os.sync()  # or the previous one's writes would slow this one's syncs down
             times[each.name].append(each.run(tasks))
     return times
 
