@@ -16,8 +16,8 @@ add("forget", "a large input stays", forgetting.payload_keys_to_drop, returns(()
 
 
 @wrap("forget", "only a worker's result forgets", forgetting._without_input)
-def _(without_input, task):
-    return without_input(task) if task.completed_at else task
+def _(without_input, task, remains_of):
+    return without_input(task, remains_of) if task.completed_at else task
 
 
 @wrap("forget", "the end of a task forgets for its whole batch", forgetting.without_inputs)
@@ -38,6 +38,6 @@ def _(with_tasks, *arguments):
 
 
 @wrap("forget", "hooks get the task as it is stored", ledger._forgetting_inputs)
-def _(forgetting_inputs, old, given):
-    commit = forgetting_inputs(old, given)
+def _(forgetting_inputs, old, given, remains_of):
+    commit = forgetting_inputs(old, given, remains_of)
     return evolve(commit, revisions=Commit.of(old, commit.new, commit.at).revisions)
