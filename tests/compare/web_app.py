@@ -35,7 +35,7 @@ class WebApp:
             self._options["outbox"] = outbox = sqlalchemy.Outbox(MetaData())
             outbox.table.create(self._engine)
             # The traffic comes from outside the simulated processes, so it can't start threads.
-            module = "outbox.threads" if is_last_release else "client.deferred.patience"
+            module = "outbox.threads" if is_last_release else "client.transactions.patience"
             stack.enter_context(mock.patch(f"buquet.{module}.call_in_thread", _call_now))
 
     def submit(self, call, *, dies):
