@@ -86,6 +86,8 @@ class ProgressRules(Rules):
     _handlers: Counter[str] = field(factory=Counter)
     _ends: dict[str, list[float]] = field(factory=lambda: defaultdict(list))
     _busy_until: dict[str, float] = field(factory=lambda: defaultdict(float))
+    _outranked_at: dict[tuple[str, str], float] = field(factory=lambda: defaultdict(float))
+    """By worker and task: when the worker last had to look for a higher priority first."""
     _passed: list[tuple[float, Task, _Limit | None, str]] = field(factory=list)
     _in_order: dict[str, Task] = field(factory=dict)
     """The running tasks that have passed no older task."""
@@ -194,6 +196,21 @@ class ProgressRules(Rules):
         if self._handlers[worker.name] + ending >= worker.threads:
             self._busy_until[worker.name] = self._now
 
+    def _note_outranked(self, worker: Actor) -> None:
+        """Note the tasks that must wait for a higher priority that isn't in the worker's table.
+
+        The rule `priority` forbids their start, even if a thread is free. The other rules still
+        bound the wait of the tasks with the highest priority.
+        """
+        if self._backlog <= self._plan.kept:
+            return
+        tasks = self._pending.values()
+        startable = [each for each in tasks if self._may_start_at(each, worker) <= self._now]
+        highest = max((each.priority for each in startable), default=0)
+        for task in startable:
+            if task.priority < highest:
+                self._outranked_at[worker.name, task.id] = self._now
+
     def see_task(self, old: Task | None, new: Task) -> None:
         self._close_full_limits()
         if old and old.id in self._pending and new.status is TaskStatus.EXPIRED:
@@ -237,6 +254,7 @@ class ProgressRules(Rules):
                 self._paused_until[task_type] = self._now
         for worker in workers:
             self._note_threads(worker)
+            self._note_outranked(worker)
             self._check_idle(worker)
             self._check_prompt(worker)
         self._check_passed()
@@ -303,7 +321,8 @@ class ProgressRules(Rules):
             if task.available_at <= task.updated_at:
                 del bounds["punctual"]
             rule, since = max(bounds.items(), key=lambda each: each[1])
-            if min(self._now, _seconds(task.expires_at)) > max(since, due, free_at) + slack:
+            since = max(since, due, free_at, self._outranked_at[worker.name, task.id])
+            if min(self._now, _seconds(task.expires_at)) > since + slack:
                 waited = self._now - max(stored_at, due)
                 raise Violation(f"{rule}: {worker.name} left {_name(task)} for {waited:.1f} s")
 
