@@ -4,7 +4,9 @@ import json
 import tracemalloc
 from collections import Counter
 from collections.abc import Callable
+from concurrent.futures import ProcessPoolExecutor
 from datetime import timedelta
+from multiprocessing import get_context
 from typing import Any
 
 import pytest
@@ -478,21 +480,28 @@ def test_pruning_takes_a_read_and_a_delete_for_each_batch_and_few_requests_more(
     assert len(world.batches()) == len(young)
 
 
-@pytest.mark.long
-def test_pruning_takes_no_more_memory_for_many_batches_than_for_few() -> None:
-    peaks = []
-    for batches in (PAGE, 3 * PAGE):
-        world = World()
-        queue = world.queue()
-        queue.submit_many([("ok", number) for number in range(batches)], batch_size=1)
-        queue.cancel_by_type("ok")
-        world.clock.advance(days=2)
-        tracemalloc.start()
+def peak_memory_of_pruning(batches: int) -> int:
+    world = World()
+    queue = world.queue()
+    queue.submit_many([("ok", number) for number in range(batches)], batch_size=1)
+    queue.cancel_by_type("ok")
+    world.clock.advance(days=2)
+    tracemalloc.start()
+    try:
         assert queue.prune(older_than=DAY).batches == batches
-        peaks.append(tracemalloc.get_traced_memory()[1])
+        return tracemalloc.get_traced_memory()[1]
+    finally:
         tracemalloc.stop()
 
-    assert peaks[1] < 1.5 * peaks[0]
+
+@pytest.mark.long
+def test_pruning_takes_no_more_memory_for_many_batches_than_for_few() -> None:
+    # tracemalloc also counts what earlier tests have left running or growing in this process.
+    with ProcessPoolExecutor(1, mp_context=get_context("spawn")) as fresh_process:
+        sizes = [1, PAGE, 3 * PAGE]  # the first run pays for lazy imports
+        _, few, many = fresh_process.map(peak_memory_of_pruning, sizes)
+
+    assert many < 1.5 * few
 
 
 def test_a_batch_that_can_not_be_read_is_counted_and_stays() -> None:

@@ -294,22 +294,26 @@ def test_a_preloaded_site_keeps_its_data_outbox_and_queue_in_postgresql(postgres
     env = os.environ | LIBRARIES | {"BUQUET_URL": url, "PGHOST": "127.0.0.1", "HOME": str(tmp_path)}
     manage = partial(subprocess.run, cwd=folder, env=env, check=True, timeout=120)
     manage([sys.executable, site, "migrate"])
+    rows_written = "SELECT last_value FROM buquet_outbox_id_seq"
 
     with closing(Server(HOSTS["gunicorn-gthread-preload"], "django", folder, env)) as server:
         server.start()
         server.await_answers(2)
         with ThreadPoolExecutor(8) as visitors:
             answers = list(visitors.map(server.get, ["/import/20"] * 8))
+        written_at_first = int(postgres.run(url, rows_written))
+        answers += [server.get("/import/20") for _ in range(4)]
     manage([sys.executable, site, "buquet", "worker", "--burst"])
 
     task_ids = [task_id for _, body in answers for task_id in body.split()]
     with connect(url) as queue:
         tasks = [queue.get(task_id) for task_id in task_ids]
-    assert [(task.status, task.attempt) for task in tasks] == [("completed", 1)] * 160
-    rows = "SELECT count(*), nextval(pg_get_serial_sequence('{0}', 'id')) - 1 FROM {0}"
-    left, written = map(int, postgres.run(url, rows.format("buquet_outbox")).split("|"))
-    # A process uses the outbox only until its first commit has shown where the store is.
-    assert (left, written in range(20, 161, 20)) == (0, True)
+    assert [(task.status, task.attempt) for task in tasks] == [("completed", 1)] * 240
+    assert int(postgres.run(url, "SELECT count(*) FROM buquet_outbox")) == 0
+    # A process uses the outbox until its first commit has shown where the store is. Its other
+    # threads may learn that in mid-transaction, and one process may have had no visitor yet.
+    assert written_at_first >= 20
+    assert int(postgres.run(url, rows_written)) - written_at_first in (0, 20)
 
 
 WITH_WORKER = {
