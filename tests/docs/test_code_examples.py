@@ -35,7 +35,7 @@ tasks = queue.submit_many([("send_email", {"to": to}) for to in addresses], ttl_
 task = queue.submit("meeting_reminder", data, schedule_at=five, expires_at=six)
 
 task = queue.get(task.id)
-if task.status == TaskStatus.Expired: print(task.expired_at)
+if task.status == TaskStatus.EXPIRED: print(task.expired_at)
 if task.expires_at: print("expires in", task.expires_at - queue.now())
 task.is_expired_at(queue.now()); queue.mark_expired(task.id); queue.history(task.id); queue.wait(task.id, timeout=30)
 
@@ -50,7 +50,7 @@ def process(input, context):
     return {"done": True}
 
 worker.run()
-"""  # noqa: E501 -- as it was promised, to the letter
+"""  # noqa: E501 -- written as users write it
 
 CONNECT = 'connect(bucket="my-queue")'
 """The expression that opens the queue in the promised code: all in it that depends on the store."""
@@ -170,11 +170,11 @@ def assert_dealt_with(visitors: dict[str, Task], queue: Queue) -> None:
     assert done.result() == {"done": True}
 
     late = queue.get(visitors["late"].id)
-    assert late.status == TaskStatus.Failed
+    assert late.status == TaskStatus.FAILED
     assert "about to expire, giving up" in (late.last_error or "")
 
     before, after = visitors["put off"], queue.get(visitors["put off"].id)
-    assert after.status == TaskStatus.Pending
+    assert after.status == TaskStatus.PENDING
     assert [each.event for each in after.history] == ["created", "claimed", "rescheduled"]
     assert before.expires_at is not None
     assert after.expires_at == before.expires_at + timedelta(seconds=120)
@@ -201,7 +201,7 @@ def test_promised_api_examples_run_verbatim(
     # What is known of the store's time is off by up to half a second at first.
     assert capsys.readouterr().out.startswith(("expires in 5:59:", "expires in 6:00:00"))
     reminder = stage.queue.get(stage.names["task"].id)
-    assert (reminder.task_type, reminder.status) == ("meeting_reminder", TaskStatus.Expired)
+    assert (reminder.task_type, reminder.status) == ("meeting_reminder", TaskStatus.EXPIRED)
     assert len(stage.names["tasks"]) == 2
     left = {task.task_type for task in stage.queue.list("pending")}
     assert {"process_event", "quick_task", "send_email"} <= left
