@@ -1,4 +1,4 @@
-"""The `atomic` group: small transactions with submits, beside buquet 0.14 and procrastinate."""
+"""The `atomic` group: small transactions with submits, beside 0.14, peers and the floor."""
 
 import os
 import subprocess
@@ -9,7 +9,7 @@ from pathlib import Path
 from secrets import token_hex
 
 from buquet.version import VERSION
-from scripts.bench.django_rows import PROCRASTINATE, installed
+from scripts.bench.django_rows import PROCRASTINATE, TASKS_DB, installed
 from scripts.bench.figures import Beside, Figure, at_most, ratios
 from scripts.bench.settings import REPO, Settings, folder
 from tests.released.code import unpack
@@ -24,6 +24,9 @@ AIM_BY_CALLS_BY_STORE = {
     "another PostgreSQL database": {1: 0.7, 10: 0.7},
     "SQLite": {1: 0.7, 10: 0.7},
 }
+PEER_BY_STORE = {SAME_DATABASE: PROCRASTINATE, "SQLite": TASKS_DB}
+"""Django queues that keep their tasks in the app's own database."""
+
 SUBMITS_PER_RUN = 100
 
 SCRIPT = Path(__file__).with_name("contestants") / "run_atomic.py"
@@ -42,10 +45,11 @@ def measure(settings: Settings) -> Iterator[Figure]:
                         )
                         for release, tree in ((VERSION, REPO), ("0.14", home / "old"))
                     }
-                    if (app, store) == ("Django", SAME_DATABASE):
-                        python, release = installed(PROCRASTINATE)
-                        peer = _start(python, home, "procrastinate", *_urls(store, server, home))
-                        processes["procrastinate", release] = stack.enter_context(peer)
+                    if app == "Django" and (peer := PEER_BY_STORE.get(store)):
+                        python, release = installed(peer)
+                        for who, version in ((peer.package, release), ("floor", "")):
+                            process = _start(python, home, who, *_urls(store, server, home))
+                            processes[who, version] = stack.enter_context(process)
                     for calls, aim in aim_by_calls.items():
                         what = f"{app}, queue in {store}: {calls} in a transaction"
                         yield from _compare(settings, processes, what, calls, aim)

@@ -40,7 +40,7 @@ def peers(figures: Iterable[Figure]) -> dict[str, str]:
         each.who: each.version
         for figure in figures
         for each in figure.beside
-        if each.who != "buquet"
+        if each.version and each.who != "buquet"
     }
 
 

@@ -15,7 +15,8 @@ lazy import django
 lazy import sqlalchemy as sa
 lazy from django.conf import settings
 lazy from django.core.management import call_command
-lazy from django.db import transaction
+lazy from django.db import connection, transaction
+lazy from django.tasks import task as django_task
 lazy from procrastinate.contrib.django import app as procrastinate
 lazy from sqlalchemy.orm import Session
 
@@ -53,8 +54,24 @@ def set_up_django(installed_app: str, database_url: str, **more: Any) -> None:
     call_command("migrate", verbosity=0)
 
 
+def insert_row(number: int) -> None:
+    """Do the least that stores a task: add one row to a table without an index."""
+    with connection.cursor() as cursor:
+        cursor.execute("INSERT INTO jobs VALUES (%s)", [number])
+
+
 def start(app: str, database_url: str, store_url: str) -> Commit:
     """Set up an app, and return its function that commits some tasks."""
+    if app == "floor":
+        set_up_django("django.contrib.contenttypes", database_url)
+        with connection.cursor() as cursor:
+            cursor.execute("CREATE TABLE jobs (number integer)")
+        return in_django(insert_row)
+    if app == "django-tasks-db":
+        tasks: dict[str, Any] = {"default": {"BACKEND": "django_tasks_db.DatabaseBackend"}}
+        set_up_django("django_tasks_db", database_url, TASKS=tasks)
+        declared = globals()["job"] = django_task(job)  # it looks a task up by the function's name
+        return in_django(declared.enqueue)
     if app == "procrastinate":
         set_up_django("procrastinate.contrib.django", database_url)
         return in_django(procrastinate.task(name="job")(job).defer)
