@@ -263,7 +263,8 @@ def test_a_list_has_the_fields_that_are_asked_for(cli: Cli, failed: list[str]) -
 
 
 def test_every_field_of_the_manual_can_be_listed(cli: Cli, queue: Queue) -> None:
-    section = (ROOT / "docs/api.md").read_text().partition("\n## Task\n")[2].partition("\n## ")[0]
+    overview = (ROOT / "docs/reference/index.md").read_text()
+    section = overview.partition("\n## Task\n")[2].partition("\n## ")[0]
     cells = re.findall(r"^\| (`.+?) \|", section, re.MULTILINE)
     names = re.findall(r"`(\w+)`", "".join([*cells, section.partition("rarer fields")[2]]))
     task = queue.submit("a", depends_on=queue.submit("b"))

@@ -715,7 +715,7 @@ def test_the_table_has_a_script_for_each_way_to_end():
 
 
 def test_the_table_and_the_rules_of_the_manual_cover_each_end():
-    manual = (Path(__file__).parents[2] / "docs/workers.md").read_text()
+    manual = (Path(__file__).parents[2] / "docs/hooks.md").read_text()
     section = manual.partition("### Hooks and log levels by final status")[2].partition("\n## ")[0]
     rows = re.findall(r"^\| `(\w+)` \| `(\w+)` \| (.+) \|$", section, re.MULTILINE)
     shown = {status: (hook.split(), level) for status, hook, level in rows}

@@ -1,4 +1,4 @@
-"""Set up the project of the page "One machine", with processes in place of containers."""
+"""Set up the project of the page "Deployment", with processes in place of containers."""
 
 import os
 import re
@@ -9,11 +9,13 @@ from pathlib import Path
 
 import psutil
 
-from tests.docs.reading import ROOT, blocks
+from tests.docs.reading import ROOT, blocks, blocks_under, python_under
 from tests.support.processes import await_true
 from tests.support.s3_servers import free_ports
 
-PAGE = ROOT / "docs" / "one-machine.md"
+PAGE = ROOT / "docs" / "deploy.md"
+DJANGO = ROOT / "docs" / "django.md"
+PLATFORMS = ROOT / "docs" / "platforms.md"
 IN_CONTAINER = re.compile(r"^docker compose (?:run|exec) (?:-\S+ )*web ")
 
 
@@ -68,9 +70,21 @@ class Machine:
                 process.wait(60)
 
 
+def commands_that_create_the_project():
+    """Return the Django guide's commands, without the first one, which installs buquet."""
+    install, _, create = blocks_under(DJANGO, "A first task", "sh")[0].partition("\n")
+    assert install.startswith("pip install")
+    return create
+
+
 def add_the_code_of_the_page(folder, files):
-    """Append the page's code to each of the files, and then the given text."""
+    """Append the manual's code to each of the files, and then the given text."""
+    code = [
+        *python_under(DJANGO, "A first task"),
+        *blocks(PAGE, "python"),
+        *python_under(PLATFORMS, "A worker inside the web server"),
+    ]
     for name, own in files.items():
-        parts = [block for block in blocks(PAGE, "python") if block.startswith(f"# {name}")]
+        parts = [block for block in code if block.startswith(f"# {name}")]
         with (folder / name).open("a") as file:
             file.write("\n".join([*parts, own]))

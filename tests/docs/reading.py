@@ -32,11 +32,16 @@ def blocks_in(text: str, language: str) -> list[str]:
     return [body for kind, body in _FENCED.findall(text) if kind == language]
 
 
-def python_under(path: Path, title: str) -> list[str]:
-    """The Python blocks between a heading and the next, of any level."""
+def blocks_under(path: Path, title: str, language: str) -> list[str]:
+    """The blocks of a language between a heading and the next, of any level."""
     parts = re.split(r"\n##+ ", path.read_text("utf-8"))
     [section] = [text for text in parts if text.startswith(f"{title}\n")]
-    return blocks_in(section, "python")
+    return blocks_in(section, language)
+
+
+def python_under(path: Path, title: str) -> list[str]:
+    """The Python blocks between a heading and the next, of any level."""
+    return blocks_under(path, title, "python")
 
 
 def languages(path: Path) -> set[str]:
@@ -63,3 +68,9 @@ def anchors(path: Path) -> set[str]:
     """The anchors of a document: what a link can have after its `#`."""
     plain = (re.sub(r"[^\w\- ]", "", each.lower()) for each in _HEADING.findall(prose(path)))
     return {each.strip().replace(" ", "-") for each in plain}
+
+
+DJANGO_TABLE = [
+    code for code in blocks(ROOT / "docs/recipes.md", "python") if code.startswith("# shop/")
+]
+"""The recipe that needs a Django project, which `test_django_table.py` builds for it."""

@@ -39,7 +39,11 @@ wanted = {}
 
 def submit(status, how="", functions=(plain, native), **options):
     """Submit a job of each function, which is to end with this status. Return their ids."""
-    ids = [submit_job(each.using(**options).prepare(how=how)).task_id for each in functions]
+    methods = [
+        getattr(each.using(**options), "enqueue" if each is native else "submit")
+        for each in functions
+    ]
+    ids = [submit_job(method, {"how": how}).task_id for method in methods]
     wanted.update(dict.fromkeys(ids, status))
     return ids
 
@@ -63,7 +67,7 @@ def rows():
 
 # A rollback leaves nothing, and a commit the row before the task.
 with transaction.atomic():
-    submit_job(plain.prepare(how=""))
+    submit_job(plain.submit, {"how": ""})
     assert (len(rows()), list(queue.list())) == (1, [])
     transaction.set_rollback(True)
 assert (rows(), list(queue.list())) == ({}, [])

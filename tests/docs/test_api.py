@@ -21,7 +21,7 @@ from buquet.handlers.options import CommonOptions, Deadline, InheritedOptions, S
 from buquet.store.s3 import S3Store
 from tests.docs.reading import ROOT, prose
 
-OVERVIEW = ROOT / "docs" / "api.md"
+OVERVIEW = ROOT / "docs" / "reference" / "index.md"
 API = OVERVIEW.read_text("utf-8")
 SOURCES = "\n".join(path.read_text("utf-8") for path in ROOT.glob("docs/reference/*.rst"))
 REFERENCE = dict(re.findall(r"^\.\. auto\w+:: (\w+).*\n((?: .*\n)*)", SOURCES, re.MULTILINE))
@@ -127,7 +127,7 @@ def test_the_default_size_of_the_connection_pool_is_that_of_the_code() -> None:
 
 
 def signatures_in_overview() -> list[tuple[str, str, str]]:
-    """The heading, function name and parameters of each signature in api.md."""
+    """The heading, function name and parameters of each signature in the overview."""
     return [
         (section.partition("\n")[0], name.removeprefix("queue."), parameters)
         for section in prose(OVERVIEW).split("\n## ")[1:]
@@ -208,8 +208,8 @@ def test_the_types_in_public_signatures_are_exported():
 
 
 def test_the_manual_explains_each_reason_for_an_expiry() -> None:
-    page = (ROOT / "docs" / "deadlines.md").read_text("utf-8")
-    table = page.partition("## Why a task expired")[2].partition("\n## ")[0]
+    page = (ROOT / "docs" / "troubleshooting.md").read_text("utf-8")
+    table = page.partition("## A task expired")[2].partition("\n## ")[0]
     explained = re.findall(r"^\| `(.+?)(?: …(?: expired)?)?` \|", table, re.MULTILINE)
 
     assert set(explained) == {text for name, text in vars(expiry_reasons).items() if name.isupper()}

@@ -17,7 +17,7 @@ import pytest
 from attrs import define, field
 
 from buquet import Queue, Task, TaskStatus, WaitTimeout, Worker, connect
-from tests.docs.reading import DOCUMENTS, README, ROOT, blocks, name_of, shown
+from tests.docs.reading import DJANGO_TABLE, DOCUMENTS, README, ROOT, blocks, name_of, shown
 from tests.docs.terminals import Terminals
 from tests.support.s3_servers import S3Server
 
@@ -275,9 +275,10 @@ def test_the_tests_in_a_page_pass(tmp_path: Path, page: str) -> None:
 
 ELSEWHERE = (
     README,
-    ROOT / "docs" / "django-table.md",
+    ROOT / "docs" / "deploy.md",
+    ROOT / "docs" / "django-advanced.md",
     ROOT / "docs" / "migrating.md",
-    ROOT / "docs" / "one-machine.md",
+    ROOT / "docs" / "platforms.md",
     ROOT / "docs" / "tutorial.md",
     *(
         ROOT / "docs" / name
@@ -320,7 +321,7 @@ def test_the_code_of_a_document_runs_and_prints_what_it_says(
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("BUQUET_URL", "memory:")
     monkeypatch.setenv("BUQUET_ENDPOINT_URL", moto.endpoint)
-    code = "\n".join(blocks(path, "python"))
+    code = "\n".join(each for each in blocks(path, "python") if each not in DJANGO_TABLE)
 
     with closing_databases():
         exec(compile(code, name_of(path), "exec", dont_inherit=True), {"__name__": "__main__"})

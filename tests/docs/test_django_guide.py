@@ -1,4 +1,4 @@
-"""The site that the page on Django builds works."""
+"""The site that the pages on Django build works."""
 
 import os
 import re
@@ -16,6 +16,7 @@ from tests.docs.reading import ROOT, blocks, python_under, shown
 from tests.support.s3_servers import S3Server
 
 PAGE = ROOT / "docs" / "django.md"
+ADVANCED = ROOT / "docs" / "django-advanced.md"
 MIGRATING = ROOT / "docs" / "migrating.md"
 
 REST = """
@@ -31,7 +32,8 @@ buquet worker mysite.worker:worker --burst
 def test_example_site_behaves_as_documented(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, moto: S3Server
 ) -> None:
-    start, first, commands = blocks(PAGE, "sh")
+    start, first = blocks(PAGE, "sh")
+    (commands,) = blocks(ADVANCED, "sh")
     (deploy,) = blocks(MIGRATING, "sh")
     deploy = re.sub(r"s3://\S+", deployed := moto.url(), deploy)
     deploy = deploy.replace("buquet worker", "buquet worker --burst")
@@ -41,7 +43,8 @@ def test_example_site_behaves_as_documented(
     # That module sets up Django, which the other steps need even if imports are lazy.
     steps = ["worker = __import__('mysite.worker').worker.worker"]
     from_celery = python_under(MIGRATING, "Moving a Django project from Celery")
-    for code in [*blocks(PAGE, "python"), *from_celery]:
+    admin_site = python_under(ROOT / "docs" / "dashboard.md", "The admin site")
+    for code in [*blocks(PAGE, "python"), *blocks(ADVANCED, "python"), *admin_site, *from_celery]:
         if name := re.match(r"# (\w+/\w+\.py)\n", code):
             with (tmp_path / name[1]).open("a") as file:
                 file.write(code)

@@ -1,4 +1,4 @@
-"""The page "Your own table of tasks" keeps each row right, on SQLite and with real processes."""
+"""The recipe "Your own table of tasks" keeps each row right, on SQLite and with real processes."""
 
 import os
 import subprocess
@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from django.core.management import call_command
 
-from tests.docs.reading import ROOT, blocks
+from tests.docs.reading import DJANGO_TABLE, ROOT
 
 SETTINGS = """
 INSTALLED_APPS += ["shop", "buquet.contrib.django"]
@@ -60,8 +60,7 @@ def test_each_row_is_right_however_its_task_ends(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     call_command("startproject", "mysite", ".")
     call_command("startapp", "shop")
-    page = blocks(ROOT / "docs/django-table.md", "python")
-    for code in (*page, f"# mysite/settings.py{SETTINGS}", f"# shop/tasks.py{HANDLERS}"):
+    for code in (*DJANGO_TABLE, f"# mysite/settings.py{SETTINGS}", f"# shop/tasks.py{HANDLERS}"):
         with Path(code.split()[1]).open("a") as file:
             file.write(code)
     site = {"DJANGO_SETTINGS_MODULE": "mysite.settings", "PYTHONPATH": f".{os.pathsep}{ROOT}"}

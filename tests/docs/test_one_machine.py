@@ -1,4 +1,4 @@
-"""The page "One machine" works as it is written. Plain processes stand in for its containers."""
+"""The page "Deployment" works as it is written. Plain processes stand in for its containers."""
 
 from contextlib import closing
 
@@ -6,8 +6,14 @@ import pytest
 import yaml
 
 from buquet import connect
-from tests.docs.one_machine import PAGE, Machine, add_the_code_of_the_page
-from tests.docs.reading import blocks
+from tests.docs.one_machine import (
+    PAGE,
+    PLATFORMS,
+    Machine,
+    add_the_code_of_the_page,
+    commands_that_create_the_project,
+)
+from tests.docs.reading import blocks, blocks_under
 from tests.support.processes import await_true
 
 MAIL = """
@@ -28,8 +34,12 @@ def empty_trash(): ...
 @pytest.mark.long
 @pytest.mark.parametrize("place", ["beside", "inside"])
 def test_the_site_runs_tasks_mails_failures_and_is_restored(place, tmp_path):
-    create, start, fail, back_up, restore, stop = blocks(PAGE, "sh")
-    compose, health_check = map(yaml.safe_load, blocks(PAGE, "yaml"))
+    prepare, start, stop, fail = blocks(PAGE, "sh")
+    back_up, restore = blocks_under(PLATFORMS, "A nightly backup with Docker", "sh")
+    [compose] = map(yaml.safe_load, blocks(PAGE, "yaml"))
+    [health_check] = map(
+        yaml.safe_load, blocks_under(PLATFORMS, "A worker inside the web server", "yaml")
+    )
     services = compose["services"]
     files = {"mysite/settings.py": MAIL, "shop/tasks.py": ""}
     if place == "inside":
@@ -38,7 +48,7 @@ def test_the_site_runs_tasks_mails_failures_and_is_restored(place, tmp_path):
         files["mysite/wsgi.py"] = ""
 
     with closing(Machine(tmp_path, services)) as machine:
-        machine.run(create)
+        machine.run(commands_that_create_the_project() + prepare)
         add_the_code_of_the_page(tmp_path, files)
         code = (module := tmp_path / "shop/tasks.py").read_text()
         module.write_text(code + REMOVED)

@@ -1,4 +1,4 @@
-"""The site of "One machine" gets through outages of a real mail server, and the commands work."""
+"""The site of "Deployment" gets through outages of a real mail server, and the commands work."""
 
 from collections import Counter
 from contextlib import closing
@@ -7,8 +7,12 @@ import pytest
 import yaml
 
 from buquet import PermanentError, RetryPolicy, Worker, connect
-from tests.docs.one_machine import PAGE as ONE_MACHINE
-from tests.docs.one_machine import Machine, add_the_code_of_the_page
+from tests.docs.one_machine import PAGE as DEPLOYMENT
+from tests.docs.one_machine import (
+    Machine,
+    add_the_code_of_the_page,
+    commands_that_create_the_project,
+)
 from tests.docs.reading import ROOT, blocks, python_under
 from tests.docs.running import run_block
 from tests.support.mail_server import MailServer
@@ -35,11 +39,11 @@ def site_files(port):
 
 @pytest.mark.long
 def test_the_site_gets_through_a_refusal_and_a_hang_of_its_mail_server(tmp_path):
-    create, start, *_ = blocks(ONE_MACHINE, "sh")
-    services = yaml.safe_load(blocks(ONE_MACHINE, "yaml")[0])["services"]
+    prepare, start, *_ = blocks(DEPLOYMENT, "sh")
+    services = yaml.safe_load(blocks(DEPLOYMENT, "yaml")[0])["services"]
 
     with closing(MailServer()) as server, closing(Machine(tmp_path, services)) as machine:
-        machine.run(create)
+        machine.run(commands_that_create_the_project() + prepare)
         add_the_code_of_the_page(tmp_path, site_files(server.server_address[1]))
         machine.run(start)
         with connect(path=tmp_path / "data/queue.db") as queue:

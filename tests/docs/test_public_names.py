@@ -40,7 +40,7 @@ from buquet.store.memory import MemoryStore
 from buquet.store.s3 import S3Store
 from tests.cli.command_tree import commands_of
 from tests.docs.attributes import ATTRIBUTES
-from tests.docs.reading import DOCUMENTS, README, ROOT, blocks, languages, name_of
+from tests.docs.reading import DOCUMENTS, README, ROOT, blocks, blocks_under, languages, name_of
 
 
 def keywords(function: Callable[..., object]) -> set[str]:
@@ -176,7 +176,7 @@ def test_settings_for_other_programs_can_be_read_by_them(path: Path) -> None:
 
 
 def test_the_worker_for_kubernetes_has_time_to_end_and_a_probe_for_its_file() -> None:
-    (text,) = blocks(ROOT / "docs" / "deploy.md", "yaml")
+    (text,) = blocks_under(ROOT / "docs" / "platforms.md", "Kubernetes", "yaml")
     pod = yaml.safe_load(text)["spec"]["template"]["spec"]
     (container,) = pod["containers"]
 
@@ -187,6 +187,18 @@ def test_the_worker_for_kubernetes_has_time_to_end_and_a_probe_for_its_file() ->
     assert program == "buquet"
     assert pod["terminationGracePeriodSeconds"] > options["grace"].total_seconds()
     assert str(options["health_file"]) in container["livenessProbe"]["exec"]["command"][-1]
+
+
+def test_the_worker_for_systemd_has_time_to_end() -> None:
+    (text,) = blocks(ROOT / "docs" / "deploy.md", "ini")
+    unit = ConfigParser()
+    unit.read_string(text)
+
+    command, *words = shlex.split(unit["Service"]["ExecStart"].partition(" manage.py buquet ")[2])
+    with COMMANDS[command].make_context(command, words) as context:
+        options = context.params
+
+    assert unit.getint("Service", "TimeoutStopSec") > options["grace"].total_seconds()
 
 
 @pytest.mark.parametrize("path", CURRENT, ids=name_of)
@@ -206,8 +218,10 @@ def test_configuration_files_that_are_shown_can_be_used(
 def test_code_blocks_use_only_known_languages(path: Path) -> None:
     shown = {"", "sh", "text", "mermaid"}
     read = {"python", "ini", "json", "yaml", "toml", "dockerfile", "layers", "worker", "promql"}
-    read |= {"sql"} if path.name in ("postgres.md", "postgres-sql.md") else set()
-    is_played = path.name in ("tutorial.md", "troubleshooting.md", "cli.md") or path == README
+    read |= {"sql"} if path.name == "postgres.md" else set()
+    is_played = (
+        path.name in ("tutorial.md", "s3.md", "troubleshooting.md", "cli.md") or path == README
+    )
     played = {"console"} if is_played else set()
 
     assert languages(path) <= shown | read | played

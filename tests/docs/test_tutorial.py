@@ -1,6 +1,5 @@
 """The tutorial works as it is written, with real processes."""
 
-import re
 from pathlib import Path
 
 import pytest
@@ -25,7 +24,11 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 def parts() -> list[str]:
     """The setup for SQLite, the steps for either store, and the setup for moto."""
-    return re.split(r"\n## (?:Run a task|Move to S3)\n", PAGE.read_text("utf-8"))
+    on_sqlite, steps = PAGE.read_text("utf-8").split("\n## Run a task\n")
+    _, on_moto = (
+        (ROOT / "docs" / "s3.md").read_text("utf-8").split("\n## Trying S3 on your machine\n")
+    )
+    return [on_sqlite, steps, on_moto.partition("\n## ")[0]]
 
 
 def follow(text: str, folder: Path) -> None:

@@ -1,4 +1,4 @@
-"""The recipes of "When a service is down", word for word, through outages on simulated time."""
+"""The recipes of "Outages and overload", word for word, through outages on simulated time."""
 
 import random
 from collections import Counter

@@ -1,4 +1,4 @@
-"""The recipes of "When a service is down" with real libraries, against servers on loopback.
+"""The recipes of "Outages and overload" with real libraries, against servers on loopback.
 
 Only the addresses and the length of the timeout differ from the page.
 """

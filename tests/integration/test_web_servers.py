@@ -359,7 +359,7 @@ on_django.urlpatterns.append(on_django.path("slow", answer_late))
 
 
 def write_recipe(folder, site):
-    page = blocks(ROOT / "docs" / "one-machine.md", "python")
+    page = blocks(ROOT / "docs" / "platforms.md", "python")
     for_django, for_uvicorn, for_flask = (block for block in page if "worker.st" in block)
     if site == "flask":
         shop = "from on_flask import application, buquet, buquet as registry\n"

@@ -33,7 +33,8 @@ class Manual:
     def __init__(self, folder):
         self.reference = read_reference(folder)
         pages = (page for page in folder.glob("docs/*.md") if "upgrading" not in page.name)
-        self._text = "\n".join(page.read_text() for page in pages)
+        overview = folder.glob("docs/reference/*.md")
+        self._text = "\n".join(page.read_text() for page in (*pages, *overview))
         source = "\n".join(page.read_text() for page in folder.glob("docs/reference/*.rst"))
         lists = re.findall(r":exclude-members: ((?:\w+,\s+)*\w+)", source)
         self._excluded_members = set(re.findall(r"\w+", " ".join(lists)))

@@ -181,7 +181,7 @@ def test_the_dashboard_is_mounted_elsewhere_as_its_page_says(queue: Queue) -> No
 @pytest.fixture
 def _migration_guide():
     urls = ModuleType("urls")
-    (site,) = (each for each in blocks(ROOT / "docs/django.md", "python") if "AdminSite" in each)
+    (site,) = python_under(ROOT / "docs/dashboard.md", "The admin site")
     (view,) = python_under(ROOT / "docs/migrating.md", "Polling from a view")
     exec(f"{view}\n{site}", vars(urls))
     urls.urlpatterns = [

@@ -4,10 +4,10 @@ import psycopg
 from psycopg.rows import dict_row
 
 from buquet import Registry, Worker
-from tests.docs.reading import ROOT, blocks
+from tests.docs.reading import ROOT, blocks_under
 from tests.support.helpers import raising, work
 
-VIEW, EXAMPLE = blocks(ROOT / "docs/postgres-sql.md", "sql")
+VIEW, EXAMPLE = blocks_under(ROOT / "docs/postgres.md", "Querying tasks with SQL", "sql")
 
 
 def select(url, query):
