@@ -1,10 +1,11 @@
-"""No link in the documents is dead, and every document can be reached."""
+"""No link in the documents or the code is dead, and every document can be reached."""
 
+import re
 from pathlib import Path
 
 import pytest
 
-from tests.docs.reading import DOCUMENTS, ROOT, anchors, links, name_of
+from tests.docs.reading import DOCUMENTS, ROOT, anchors, links, name_of, prose
 
 
 @pytest.mark.parametrize("path", DOCUMENTS, ids=name_of)
@@ -30,3 +31,43 @@ def test_every_document_can_be_reached_from_the_readme() -> None:
             waiting += [(path.parent / link.partition("#")[0]).resolve() for link in links(path)]
 
     assert set(DOCUMENTS) <= seen
+
+
+PAGE_IN_CODE = re.compile(r"\b(docs/[\w/-]+\.(?:md|rst))(?:#([\w-]+))?")
+SECTION_IN_CODE = re.compile(r'"([^"]+)" in the manual')
+SOURCE_SUFFIXES = {".py", ".html", ".js", ".json", ".toml", ".yaml", ".yml"}
+
+
+def sources(*folders: str) -> dict[str, str]:
+    """The text of the code, templates and settings in some folders, by the file's name."""
+    paths = (path for folder in folders for path in (ROOT / folder).rglob("*"))
+    return {
+        name_of(path): path.read_text("utf-8") for path in paths if path.suffix in SOURCE_SUFFIXES
+    }
+
+
+def test_pages_that_messages_and_docstrings_name_exist() -> None:
+    named = [
+        (name, page, anchor)
+        for name, text in sources("buquet", "examples", "scripts").items()
+        for page, anchor in PAGE_IN_CODE.findall(text)
+    ]
+
+    dead = [
+        (name, page, anchor)
+        for name, page, anchor in named
+        if not (ROOT / page).exists() or (anchor and anchor not in anchors(ROOT / page))
+    ]
+
+    assert named
+    assert dead == []
+
+
+def test_sections_that_messages_name_exist() -> None:
+    manual = "\n".join(prose(path) for path in ROOT.glob("docs/*.md"))
+    named = {
+        title for text in sources("buquet").values() for title in SECTION_IN_CODE.findall(text)
+    }
+
+    assert named
+    assert {title for title in named if f"# {title}\n" not in manual} == set()
