@@ -349,10 +349,11 @@ def warn_if_store_has_no_queue(store: Store) -> None:
         if is_missing(path):
             show.warn(f"There is no file {str(path)!r} yet, so the queue is empty.")
         return
+    url = url_of(store)
     with suppress(StoreAccessDenied):  # the command itself may need no permission to list
-        if not has_queue(store):
+        if url != "memory:" and not has_queue(store):  # every test starts with an empty queue
             suspects = "URL" if is_plugin_store(store) else "bucket and the prefix"
-            show.warn(f"No queue found at {url_of(store)}. Check the {suspects}.")
+            show.warn(f"No queue found at {url}. Check the {suspects}.")
 
 
 def has_queue(store: Store) -> bool:

@@ -34,6 +34,13 @@ def run(*arguments):
     return stdout.getvalue(), stderr.getvalue()
 
 
+@pytest.mark.parametrize("command", ["sweep", "prune --older-than 7d"])
+def test_the_empty_queue_of_a_test_gets_no_warning(command):
+    _, stderr = run(*command.split())
+
+    assert "warning" not in stderr
+
+
 def process_state():
     loggers = map(logging.getLogger, (None, "buquet", "django", "botocore", "urllib3"))
     return {
