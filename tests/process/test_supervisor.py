@@ -88,6 +88,19 @@ def test_process_is_not_replaced_after_burst_or_usage_error(
     assert made.run() == exit_code
 
 
+@pytest.mark.parametrize("is_stopping", [False, True])
+def test_a_finished_process_that_is_killed_while_it_exits_has_not_crashed(is_stopping):
+    made, slot = supervisor(burst=True)
+    if is_stopping:
+        made._on_stop(1)
+    slot.announced_exit_code = 0
+
+    made._on_exit(slot, -signal.SIGKILL)
+
+    assert slot.is_finished
+    assert made.run() == 0
+
+
 @pytest.mark.parametrize(
     ("code", "exit_code"), [(0, 0), (-15, 0), (130, 0), (RESTART_REQUESTED, 0), (1, 1), (-9, 1)]
 )
