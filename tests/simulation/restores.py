@@ -16,6 +16,7 @@ from unittest import mock
 from attrs import define, field
 
 from buquet import RescheduleError, Task, Worker
+from buquet.client.copy import passes
 from buquet.core import keys, sequences
 from buquet.store import MemoryStore, walk
 from buquet.testing import Crash, FaultyStore
@@ -251,6 +252,13 @@ def _check_nothing_is_displaced(had, source: World, target: World) -> None:
 def run_restores(seed: int) -> Counter[str]:
     """Return what has happened in a seed's history. Raise `Violation` if it breaks a rule."""
     history = History(Random(f"restores {seed}"))
-    with mock.patch.object(sequences, "MAX_TASKS_PER_BATCH", history.chance.choice([1, 2, 3])):
-        history.play()
+    with (
+        mock.patch.object(sequences, "MAX_TASKS_PER_BATCH", history.chance.choice([1, 2, 3])),
+        mock.patch.object(passes, "REMOTE_THREADS", 1),  # threads would draw in any order
+    ):
+        try:
+            history.play()
+        except Violation as error:
+            error.add_note(f"Repeat it with run_restores({seed}).")
+            raise
     return history.counts

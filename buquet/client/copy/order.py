@@ -13,7 +13,12 @@ from attrs import define, field
 
 from buquet.client.prune import Pruner
 from buquet.core import keys, sequences
-from buquet.core.copies import Verdict, compare_batches, is_from_before_prune
+from buquet.core.copies import (
+    Verdict,
+    compare_batches,
+    is_from_before_prune,
+    is_from_earlier_sequence,
+)
 from buquet.core.index import MIN_PRUNE_AGE
 from buquet.core.model import ORDERED, Batch
 from buquet.errors import StoreUnsuitable
@@ -90,7 +95,11 @@ class OrderGuard:
         if not listed or listed[0].key >= keys.batch_key(batch.id):  # the numbers count down
             return True
         ends = sequences.next_batch_id(batch.id), keys.batch_id_of(listed[0].key) or ""
-        if all(each and each.behind for each in map(self._target.batch, ends)):
+        # An earlier sequence may wait at both ends, and have its turn in between.
+        if all(
+            each and each.behind and not is_from_earlier_sequence(each, batch)
+            for each in map(self._target.batch, ends)
+        ):
             return True
         all_keys = (each.key for each in walk(self._target.store, _prefix(batch)))
         later_keys = [key for key in all_keys if key < keys.batch_key(batch.id)]
