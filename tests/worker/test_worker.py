@@ -677,22 +677,24 @@ def test_an_interpreter_that_exits_during_a_task_shows_no_traceback(
     assert run_python(LEFT_RUNNING, tmp_path) == (0, "", "")
 
 
-WITHOUT_FORK_AND_ALARM = """
-import os, signal
-del os.fork, os.register_at_fork, signal.SIGALRM
+WITHOUT_POSIX_CALLS = """
+import os, signal, types
+del os.fork, os.register_at_fork, os.geteuid, os.getuid, os.mkfifo, os.O_NONBLOCK, signal.SIGALRM
 import buquet
+from buquet.worker import lock_files
+lock_files.sys = types.SimpleNamespace(platform="win32")
 queue = buquet.connect("sqlite:///queue.db")
 worker = buquet.Worker(queue, threads=2)
 worker.task("job")(lambda input: input)
 task = queue.submit("job", 1)
 worker.run(burst=True)
-print(queue.get(task.id).status)
+print(queue.wait(task.id).status)
 """
 
 
 @pytest.mark.long
-def test_a_worker_runs_where_there_is_no_fork_and_no_alarm(tmp_path: Path) -> None:
-    assert run_python(WITHOUT_FORK_AND_ALARM, tmp_path) == (0, "completed\n", "")
+def test_a_worker_runs_without_the_calls_that_windows_lacks(tmp_path: Path) -> None:
+    assert run_python(WITHOUT_POSIX_CALLS, tmp_path) == (0, "completed\n", "")
 
 
 def run_python(code: str, folder: Path) -> tuple[int, str, str]:
