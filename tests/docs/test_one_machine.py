@@ -17,9 +17,10 @@ from tests.docs.reading import blocks, blocks_under
 from tests.support.processes import await_true
 
 MAIL = """
-globals().pop("MAILERS", None)
-EMAIL_BACKEND = "django.core.mail.backends.filebased.EmailBackend"
-EMAIL_FILE_PATH = BASE_DIR / "mail"
+MAILERS["default"] = {
+    "BACKEND": "django.core.mail.backends.filebased.EmailBackend",
+    "OPTIONS": {"file_path": BASE_DIR / "mail"},
+}
 """
 
 REMOVED = """

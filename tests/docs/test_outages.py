@@ -27,9 +27,8 @@ def site_files(port):
     [recipe] = python_under(PAGE, "Retrying until the service recovers")
     recipe = recipe.replace("tasks = Registry()", "from buquet.contrib.django import tasks")
     [deliver] = python_under(PAGE, "In Django")
-    guard = f"assert django.core.mail.get_connection().port == {port}"
-    settings = f"globals().pop('MAILERS', None)\nEMAIL_HOST, EMAIL_PORT = '127.0.0.1', {port}\n"
-    settings += "EMAIL_TIMEOUT = 10\n"
+    guard = f"assert django.core.mail.mailers.default.port == {port}"
+    settings = f"MAILERS['default']['OPTIONS'].update(host='127.0.0.1', port={port}, timeout=10)\n"
     settings += "TASKS['default']['OPTIONS']['retry_policy'] = RetryPolicy(max_seconds=5)\n"
     return {
         "shop/tasks.py": "\n".join([recipe, deliver, guard]),
