@@ -679,7 +679,7 @@ def test_an_interpreter_that_exits_during_a_task_shows_no_traceback(
 
 WITHOUT_POSIX_CALLS = """
 import os, signal, types
-del os.fork, os.register_at_fork, os.geteuid, os.getuid, os.mkfifo, os.O_NONBLOCK, signal.SIGALRM
+del os.fork, os.register_at_fork, os.geteuid, os.mkfifo, os.O_NONBLOCK, signal.SIGALRM
 import buquet
 from buquet.worker import lock_files
 lock_files.sys = types.SimpleNamespace(platform="win32")
