@@ -18,13 +18,14 @@ from buquet.testing import Crash
 class WebApp:
     """It uses an outbox if the plan asks for one, unless its release has none."""
 
-    def __init__(self, queue, plan, stack):
+    def __init__(self, queue, plan, stack, network_seed):
         self._queue = queue
         self._engine = create_engine("sqlite://")
         stack.callback(self._engine.dispose)
         self._options = {}
         # Ids select shards, so a seed could not be repeated with random ids.
-        chance = random.Random(f"keys {plan.seed}")
+        # They vary with the network's seed, or a lucky draw would survive every repeat.
+        chance = random.Random(f"keys {plan.seed} {network_seed}")
         is_last_release = find_spec("buquet.client.capture") is not None
         if is_last_release:
             target, draw = "buquet.client.capture.uuid4", lambda: UUID(int=chance.getrandbits(128))
