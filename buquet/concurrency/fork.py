@@ -4,12 +4,17 @@ import os
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from contextvars import ContextVar
 from functools import cache
 from weakref import WeakKeyDictionary, WeakSet
 
+from buquet.clock import SystemClock
+
 MAX_HOLD_SECONDS = 1.0
 """How long a fork is held off. The other thread may be stuck, or need a lock of the forking one."""
+
+_is_holding_off_forks = ContextVar("buquet_is_holding_off_forks", default=False)
 
 
 class Forkable:
@@ -42,6 +47,9 @@ class ForkHooks:
         self._gate = threading.RLock()  # a signal handler may fork, too
         self._holds: set[threading.Lock] = set()
         self._pid = os.getpid()
+        self.waits_for_ending_threads = False
+        """Off by default, because a kept thread would be unsafe to join after a fork by C code."""
+        self._last_ending_thread: threading.Thread | None = None
 
     def watch(self, forkable: Forkable) -> None:
         """Call an object's fork methods around each fork, for as long as the object lives."""
@@ -51,23 +59,46 @@ class ForkHooks:
     @contextmanager
     def holding_off_forks(self) -> Iterator[None]:
         """Make other threads' forks wait for a block, for a while. Blocks may run side by side."""
-        with (hold := threading.Lock()):
+        # Otherwise, a fork that waits for an outer block would keep that block from ending.
+        gate = nullcontext() if _is_holding_off_forks.get() else self._gate
+        with (hold := threading.Lock()), _is_holding_off_forks.set(True):
             try:
-                with self._gate:
+                with gate:
                     self._holds.add(hold)
                 yield
             finally:
                 self._holds.discard(hold)
 
+    def note_end_of_thread(self) -> None:
+        """Make forks wait until the calling thread, whose work is done, is gone.
+
+        OpenSSL takes a global lock as a thread ends, after Python is done with that thread. A child
+        that inherited the lock would hang as soon as one of its new threads used OpenSSL.
+        """
+        if not self.waits_for_ending_threads:
+            return
+        with self._gate:
+            previous = self._last_ending_thread
+            self._last_ending_thread = threading.current_thread()
+        if previous:  # so that a fork has to wait only for the last thread
+            previous.join(MAX_HOLD_SECONDS)
+
     def before(self) -> None:
         """Call `before_fork` on all watched objects, and keep other threads from forking."""
         self._gate.acquire()
-        holds = self._holds.copy()  # other threads remove their holds without the gate
-        self._holds = set()
-        for hold in holds:
-            hold.acquire(timeout=MAX_HOLD_SECONDS / len(holds))
+        self._wait_for_other_threads()
         self._forking.extend(self._forkables)
         self._call_each("before_fork")
+
+    def _wait_for_other_threads(self) -> None:
+        monotonic = SystemClock().monotonic
+        end = monotonic() + MAX_HOLD_SECONDS
+        with suppress(KeyError):  # other threads add and remove holds meanwhile
+            while True:
+                self._holds.pop().acquire(timeout=max(end - monotonic(), 0))
+        ending, self._last_ending_thread = self._last_ending_thread, None
+        if ending and ending is not threading.current_thread():
+            ending.join(MAX_HOLD_SECONDS)
 
     def after_in_parent(self) -> None:
         """Call `after_fork_in_parent` on all watched objects, and let other threads fork again."""
@@ -128,15 +159,14 @@ def _renew_locks() -> None:
 
 
 @cache
-def forget_unfinished_imports_in_forks() -> None:
-    """Let each forked child import the modules that another thread was importing at the fork.
-
-    The child would otherwise wait forever for that thread, which it doesn't have.
-    """
+def expect_forks_beside_threads() -> None:
+    """Prepare a process that keeps forking while its other threads import modules, or end."""
+    _fork_hooks.waits_for_ending_threads = True
     os.register_at_fork(after_in_child=_forget_unfinished_imports)
 
 
 def _forget_unfinished_imports() -> None:
+    """Let a child import the modules that another thread was importing, instead of waiting."""
     lock_by_module = vars(sys.modules["_frozen_importlib"])["_module_locks"]
     for name, reference in lock_by_module.copy().items():
         lock = reference()
@@ -150,6 +180,7 @@ def _forget_unfinished_imports() -> None:
 _fork_hooks = ForkHooks()
 watch_forks = _fork_hooks.watch
 holding_off_forks = _fork_hooks.holding_off_forks
+note_end_of_thread = _fork_hooks.note_end_of_thread
 detect_unhooked_fork = _fork_hooks.detect_unhooked_fork
 
 if hasattr(os, "register_at_fork"):

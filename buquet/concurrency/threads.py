@@ -15,6 +15,8 @@ from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
 
+from buquet.concurrency.fork import note_end_of_thread
+
 is_worker_thread = ContextVar("buquet_worker_thread", default=False)
 """Whether this thread belongs to a worker."""
 
@@ -42,8 +44,15 @@ def new_thread(
 
     Otherwise, a worker that starts during a web request would run every task inside that request.
     """
+
+    def run() -> None:
+        try:
+            target()
+        finally:
+            note_end_of_thread()
+
     options: dict[str, Any] = {"context": empty_context()} if THREADS_INHERIT_CONTEXT else {}
-    return threading.Thread(target=target, name=f"buquet-{name}", daemon=daemon, **options)
+    return threading.Thread(target=run, name=f"buquet-{name}", daemon=daemon, **options)
 
 
 def start_thread(target: Callable[[], None], *, name: str, daemon: bool | None) -> None:

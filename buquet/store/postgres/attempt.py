@@ -6,6 +6,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
+from buquet.concurrency.fork import holding_off_forks
 from buquet.concurrency.threads import start_thread
 from buquet.store.postgres.connection import Connection
 
@@ -66,7 +67,7 @@ class Attempt:
 
     def _connect(self) -> None:
         try:
-            self._finish(Connection.connect(**self._parameters))
+            self._finish(_open(self._parameters))
         except Exception as error:  # noqa: BLE001 -- raised in the thread that waits
             self._finish(error.with_traceback(None))  # its frames hold the password
         self._first_thread_ended.set()
@@ -75,7 +76,7 @@ class Attempt:
         if not spare.acquire(blocking=False):
             return
         with suppress(Exception):  # the first thread may still succeed, or will report its error
-            self._finish(Connection.connect(**_hedging_parameters(self._parameters)))
+            self._finish(_open(_hedging_parameters(self._parameters)))
             self._first_thread_ended.wait()
         spare.release()
 
@@ -85,6 +86,12 @@ class Attempt:
             self._finished.release()
         elif isinstance(outcome, Connection):
             outcome.close()
+
+
+def _open(parameters: Mapping[str, Any]) -> Connection:
+    # A child that is forked during a TLS handshake may inherit a lock of OpenSSL, and hang.
+    with holding_off_forks():
+        return Connection.connect(**parameters)
 
 
 def _hedging_parameters(parameters: Mapping[str, Any]) -> dict[str, Any]:
