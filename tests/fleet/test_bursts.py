@@ -254,7 +254,8 @@ def test_the_manual_has_the_price_of_bursts(fleet):
     fleet.submit(0)
     one = count_requests()
 
-    month = 30 * 1000 * (PRICES["put"] + sum(one[name] * it for name, it in PRICES.items()))
+    per_task = one + empty + Counter(put=1)  # the claim's entry causes an empty invocation
+    month = 30 * 1000 * sum(per_task[name] * price for name, price in PRICES.items())
     page = " ".join((ROOT / "examples/lambda/README.md").read_text().split())
     assert f"takes {empty.total()} requests, or {one.total()} if" in page
     assert f"cost ${month:.2f} a month" in page
